@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from adpsgd_node.auto.plain_loop import WATCH
 from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook
-from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.node import Node, loop_of
 
 
 class AutoCallback(AdpsgdCallback):
@@ -23,10 +22,10 @@ class AutoCallback(AdpsgdCallback):
 
     def on_train_batch_end(self, trainer: Any, *given: Any, **named: Any) -> None:
         super().on_train_batch_end(trainer, *given, **named)
-        if self.node is not None and not self._has_trained and WATCH.is_due(self.node):
+        if self.node is not None and not self._has_trained and loop_of(self.node).driver.last_pass_has_ended:
             trainer.should_stop = True
             if not _may_load_average(trainer):  # else the nodes agree on their averages, in `on_train_end`
-                self.node.finish()
+                loop_of(self.node).driver.finish()
 
 
 def _may_load_average(trainer: Any) -> bool:

@@ -32,8 +32,8 @@ from adpsgd_node.auto.backward_loss import BackwardLoss
 from adpsgd_node.auto.batch_reader import READERS
 from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
 from adpsgd_node.auto.counters import hooks
-from adpsgd_node.auto.counters.epochs import Place, place_of_reading
-from adpsgd_node.auto.counters.following import Counters
+from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
+from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.saved_models import SAVED
@@ -57,6 +57,7 @@ from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
+from adpsgd_node.trainer.reporting.warning import warn
 
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""
@@ -148,6 +149,8 @@ class ScriptWatch:
 
         callbacks: the Trainer's list of callbacks, which may be changed in place.
         """
+        if self._waits and (named := [one for one in auto_options().counter if one != NO_COUNTER]):
+            warn(f"--counter {named[0]} has no effect, as a Trainer follows the run by itself: leave the option out")
         self._left_to_framework = True
         children.stop_watching()
         if self._second is None:
@@ -169,12 +172,6 @@ class ScriptWatch:
         by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
         data = "the script's own batches" if loader is None else described(loader)
         say(f"the run trains {described(model)} by {by} on {data}")
-
-    @staticmethod
-    def is_due(node: Node) -> bool:
-        """Return whether the node is due to finish, as the last training pass has ended."""
-        loop = loop_of(node)
-        return loop.last_pass_has_ended
 
     def handed_out(self, early: _EarlyPass) -> None:
         """Note that a pass has yielded a batch before the script joined."""
@@ -254,7 +251,7 @@ class ScriptWatch:
             gc.collect()  # optimizers and models that the script has replaced
             loop = self._join_run(stepping(live_optimizers()), None)
             loop.count_by_steps()
-            self._follow_counters(loop, None)
+            self._follow_counters(loop, [])
 
     def _join_run(self, optimizers: list[Optimizer], loader: DataLoader[Any] | None) -> Loop:
         """Join the run with the model that these optimizers train, and return the node's loop."""
@@ -269,15 +266,15 @@ class ScriptWatch:
         SAVED.watch(self._node, model)
         self._of_run += optimizers
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
-        loop_of(self._node).on_round = self._after_round
+        loop_of(self._node).listener = self
         before_load(self._node, lambda: self._report(self._loss.read()))
         READERS.joined(self._node, self._finish, has_loader=loader is not None)
         return loop_of(self._node)
 
-    def _follow_counters(self, loop: Loop, reading: Place | None) -> None:
+    def _follow_counters(self, loop: Loop, reading: Reading) -> None:
         """Let the script's counters follow the run, unless the user or the run's first version says otherwise."""
         if loop.follows_counters and NO_COUNTER not in auto_options().counter:
-            Counters(loop, reading, self._finish, self._mark_busy)
+            loop.drive_by(CounterDriver(loop, reading, self._mark_busy))
 
     def _join(self) -> None:
         """Join the run after the first backward pass, and let the open pass go on with assigned batches."""
@@ -298,7 +295,7 @@ class ScriptWatch:
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
         loop = self._join_run(optimizers, loader)
-        self._data, loop.on_pass_end = loader.dataset, self._pass_ended
+        self._data = loader.dataset
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
@@ -309,7 +306,7 @@ class ScriptWatch:
                 early.rest = Batches(self._assigned(early.loader, early.iterate))
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
-        self._follow_counters(loop, zipped[0].reading if zipped else None)
+        self._follow_counters(loop, zipped[0].reading if zipped else [])
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""
@@ -328,7 +325,7 @@ class ScriptWatch:
                 f"{why_not_seen()}"
             )
 
-    def _after_round(self, steps: Steps) -> None:
+    def round_ended(self, steps: Steps) -> None:
         """Report the loss after a step of the run."""
         if self._is_busy:
             self._end_busy()
@@ -356,7 +353,7 @@ class ScriptWatch:
         if loss is not None and self._node is not None and not self._finished:
             note_loss(self._node, loss)
 
-    def _pass_ended(self) -> None:
+    def pass_ended(self) -> None:
         self._finish_if_due()
         self._mark_busy("the end of an epoch")
 
@@ -377,21 +374,20 @@ class ScriptWatch:
         any_batches_left: whether to finish even if a wrapper of the loader has taken batches that no step has used.
         """
         assert self._node is not None, "the script has joined"
-        last = loop_of(self._node).passes.current
-        if not self._finished and self.is_due(self._node) and last and (any_batches_left or not last.pending):
-            self._finish()
+        loop = loop_of(self._node)
+        if (last := loop.passes.current) and (any_batches_left or not last.pending) and loop.driver.last_pass_has_ended:
+            loop.driver.finish()
 
     def _finish(self) -> bool:
-        """Agree with the other nodes on the run's model; return False if that was done already."""
         assert self._node is not None, "the script has joined"
-        if self._finished:
-            return False
+        return loop_of(self._node).driver.finish()
+
+    def before_finish(self) -> None:
+        """Report the last loss, as the nodes are about to agree on the run's model."""
         self._report(self._loss.read())
         self._finished = True
         self._of_run.clear()
         self._end_busy()
-        self._node.finish()
-        return True
 
 
 class _EarlyPass:
@@ -402,7 +398,7 @@ class _EarlyPass:
         self.iterate = iterate
         self.began = 0
         """When the script asked for the first batch, by `time.monotonic_ns`."""
-        self.reading: Place | None = None
+        self.reading: Reading = []
         """Where the script took the first batch."""
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""

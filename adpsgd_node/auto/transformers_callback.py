@@ -6,7 +6,6 @@ from typing import Any
 
 from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
 
-from adpsgd_node.auto.plain_loop import WATCH
 from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer.node import Node, loop_of
@@ -36,11 +35,11 @@ class AutoCallback(AdpsgdCallback):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         super().on_epoch_end(args, state, control, **given)
-        if self.node is not None and (WATCH.is_due(self.node) or self.node.should_stop):
+        if self.node is not None and (loop_of(self.node).driver.last_pass_has_ended or self.node.should_stop):
             self._request_last_checkpoint(args, state, control)
             # If the last evaluation or a callback may still choose the model, the nodes agree in `on_train_end`.
             if not self._keeps_best and not self._may_load_average():
-                self.node.finish()
+                loop_of(self.node).driver.finish()
                 control.should_save |= self._saved_at == state.global_step  # again, with the run's model
 
     def _may_load_average(self) -> bool:

@@ -26,6 +26,7 @@ from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
+from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.progress import Progress
@@ -125,14 +126,15 @@ class ScriptLimit:
         """
         self._loop = loop
         if by_steps and steps:
-            loop.mean_steps(Meaning.LIKELY_REFERENCE, steps, has_epoch_limit=most_samples > 0)
+            loop.set_meaning(Meaning.LIKELY_REFERENCE, steps, has_epoch_limit=most_samples > 0)
         self._given_steps, self._by_steps = steps, by_steps
         self._of_steps, self._of_own_steps = loop.in_samples(steps), loop.steps.samples_at(steps, 1.0)
         self._most_samples = max(most_samples, self._of_own_steps) if most_samples else math.inf
         self._setting = setting
         self._warned = False
         if steps:
-            loop.suggest_target(lambda: self._samples)
+            assert isinstance(loop.driver, TrainerDriver), "the callback has set it"
+            loop.driver.set_length(lambda: self._samples)
 
     @property
     def _samples(self) -> int:

@@ -30,6 +30,7 @@ from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
+from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -100,7 +101,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             options.setdefault("thaw", True)  # it unfreezes parameters while it trains
         self._come_after_others(trainer)
         node = self.node = self._join(pl_module, trainer.optimizers, loader, options)
-        loop_of(node).resumed_at = trainer.current_epoch
+        loop_of(node).drive_by(TrainerDriver(loop_of(node), trainer.current_epoch))
         for saver in callbacks_of(trainer, "Checkpoint"):
             if folder := getattr(saver, "dirpath", None):
                 saver.dirpath = own_folder(node, str(folder))

@@ -50,7 +50,7 @@ class FinalAverage:
         if averaging is None or self._epochs == -1:
             return
         done = trainer.current_epoch + 1
-        is_last = run_is_over or done >= self._epochs or loop_of(self._node).last_pass_has_ended
+        is_last = run_is_over or done >= self._epochs or loop_of(self._node).driver.last_pass_has_ended
         if not is_last or averaging._latest_update_epoch < 0:  # before its first update, the average is untrained
             return
         averaging._max_epochs = done

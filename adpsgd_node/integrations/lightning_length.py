@@ -61,7 +61,7 @@ class RunLength:
         # With manual optimization, `global_step` counts the steps of each optimizer.
         automatic = trainer.lightning_module.automatic_optimization
         done = trainer.global_step if automatic else loop.epoch_loop._batches_that_stepped
-        self._loop.begin_at(self._loop.steps.samples_at(done))
+        self._loop.driver.begin_at(self._loop.steps.samples_at(done))
         self._own_steps = OwnSteps(step_samples, node.step, self._limit.progress())
 
     @property

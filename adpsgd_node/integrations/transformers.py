@@ -32,6 +32,7 @@ from adpsgd_node.integrations.common import (
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.integrations.transformers_division import DividedTrainer, divide_trainer
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, loop_of
@@ -106,9 +107,10 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         args.output_dir = own_folder(node, str(args.output_dir))
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
-        loop.resumed_at = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples, 1.0))
+        epoch = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples, 1.0))
+        loop.drive_by(TrainerDriver(loop, epoch))
         if self._epochs:
-            state.num_train_epochs, self._epochs_left = self._epochs, self._epochs - loop.resumed_at
+            state.num_train_epochs, self._epochs_left = self._epochs, self._epochs - epoch
         setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
         self._limit = ScriptLimit(
             loop, state.max_steps, setting, by_steps=args.max_steps > 0, most_samples=self._most_samples(state)
@@ -118,7 +120,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             f"metric_for_best_model={args.metric_for_best_model!r}",
             "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
         )
-        loop.begin_at(loop.steps.samples_at(state.global_step))
+        loop.driver.begin_at(loop.steps.samples_at(state.global_step))
         self._limit.warn_if_below_target()
         self._step_samples = options["batch_size"] * args.world_size
         self._most_steps = state.max_steps
@@ -298,7 +300,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             return
         made_by_trainer = _warm_up(scheduler) == args.get_warmup_steps(written_for)
         if made_by_trainer:  # then `warmup_steps` are steps of the reference batch, even in a training by epochs
-            self._loop.mean_steps(Meaning.LIKELY_REFERENCE)
+            self._loop.set_meaning(Meaning.LIKELY_REFERENCE)
 
         def fit(one: Any, steps: int) -> None:
             fit_length(one, steps, args.get_warmup_steps(steps) if made_by_trainer else None)

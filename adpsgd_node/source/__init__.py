@@ -5,6 +5,8 @@
   turns an expression into a function of a counter.
 - `loops` reads where a loop begins and ends, `lengths` what the script takes the length of an epoch for, and `reads`
   how the script takes its batches.
+- `flow` traces a round of the training loop into a `graph`, from which `uses` lists what the rate and the loss depend
+  on. `habits` judges the other branches, and `stages` whether more training follows the loop.
 
 This package does not import torch, as `--auto` uses it before the script has done so.
 """

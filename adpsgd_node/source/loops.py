@@ -10,7 +10,7 @@ from adpsgd_node.core.loop.counter import first_value
 from adpsgd_node.source.formula import formula_of
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.scope import Exit, end_condition
-from adpsgd_node.source.syntax import Loop, called_name, variables
+from adpsgd_node.source.syntax import Loop, called_name, incremented, variables, walk
 
 _EPOCH = re.compile(r"(?i)(?!.*per_?epoch).*(epoch(?!s).*|\be|\bep)")
 """The name of a variable that counts epochs."""
@@ -72,6 +72,28 @@ def limit_of_steps(steps: int) -> Limit | None:
             if counts_steps and name not in per_epoch and type(end) is int and end > steps + 1:
                 return Limit(end, frame.place_of(line))
     return None
+
+
+def rounds_of(loop: Loop, running: Running) -> int | None:
+    """Return how many rounds a loop over epochs seems to have, for advice; None if nothing shows that.
+
+    A `while` loop may end by a flag, so its number is the highest limit with which it compares its own count.
+    """
+    if bounds := [running.number(one) for one in range_bounds(loop)]:
+        return bounds[-1] - (bounds[:-1] == [1]) if type(bounds[-1]) is int else None
+    inner = set(walk(one for one in walk(loop.body) if isinstance(one, ast.For | ast.While)))
+    own = [one for one in walk([loop]) if one not in inner]
+    counts = {ast.unparse(found[0]) for one in own if (found := incremented(one))}
+    header = set(ast.walk(loop.test)) if isinstance(loop, ast.While) else set()
+    limits = []
+    for node in own:
+        match node:
+            case ast.Compare(left, [ast.Lt() | ast.LtE() | ast.Gt() | ast.GtE() as sign], [right]):
+                sides = [running.number(left), running.number(right)]
+                if (node in header or counts.intersection(variables(node))) and {*map(type, sides)} == {int}:
+                    from_zero = node in header and isinstance(sign, ast.LtE | ast.GtE) and not min(sides)
+                    limits.append((node in header, max(sides) + from_zero))
+    return max(limits)[1] if limits else None
 
 
 def epochs_of_loop(scheduled: int, *, resumed: bool) -> Epochs:

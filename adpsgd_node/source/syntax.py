@@ -67,7 +67,7 @@ def called_name(call: ast.Call) -> str:
     return str(getattr(call.func, "id", None) or getattr(call.func, "attr", ""))
 
 
-def key_of(path: str, statement: ast.stmt) -> str:
+def key_of(path: str, statement: ast.stmt | ast.expr) -> str:
     """Return the text by which rewritten code names a statement when it calls a hook."""
     return f"{path}:{statement.lineno}:{statement.col_offset}"
 

@@ -6,6 +6,7 @@ run has trained that epoch already, as after a restart or a late start, the scri
 
 The state machine in `core/loop` makes the decisions. This module gives it the events that torch's loaders and hooks
 report, and connects it to the node: `data/drawing.py` draws the batches, and `rate/rates.py` sets the learning rates.
+The loop's driver (`drivers/`) says where the training starts, what its target is, and when it ends.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 import safetensors.torch
 import torch
@@ -28,7 +29,6 @@ from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
-from adpsgd_node.source.loops import Epochs, epochs_of_loop
 from adpsgd_node.system.kept_files import KeptFiles, is_patched, patch_for_a_while
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
@@ -39,9 +39,10 @@ from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.division import Division
+from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
-from adpsgd_node.trainer.own_checkpoint import Position, ask_to_begin
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel
@@ -55,11 +56,8 @@ from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
-MEASURED_STEPS = 8
-"""Steps after which `--steps` is converted to samples at the latest, even if no two steps in a row had the same size.
-"""
-REFERENCE_STEPS = 50
-"""Steps for which a node that has copied its model waits for the reference batch, before it converts `--steps`."""
+
+Driver = TypeVar("Driver", bound=LoopDriver)
 
 _earlier_epochs: weakref.WeakKeyDictionary[torch.nn.Module, int] = weakref.WeakKeyDictionary()
 """For each model, the epochs that it has trained under a node that the script has detached; see `Loop.hand_over`."""
@@ -93,8 +91,19 @@ class LoopHost:
     between_batches: Callable[[], None]
     """Saves a requested state, for a loop that does not ask `should_stop`; raises `SystemExit` if the node leaves."""
     finish: Callable[[], object]
-    finish_before_last_step: Callable[[], None]
-    """Like `finish`, but does nothing if the script's last evaluation may still choose the run's model."""
+    keeps_best: Callable[[], bool]
+    """Returns whether the script's last evaluation may still choose the run's model."""
+    vote_to_end: Callable[[], None]
+
+
+class LoopListener(Protocol):
+    """What `--auto` hears of a plain loop, to report its loss and its pauses."""
+
+    def round_ended(self, steps: Steps) -> None: ...
+
+    def pass_ended(self) -> None: ...
+
+    def before_finish(self) -> None: ...
 
 
 class Loop:
@@ -118,19 +127,11 @@ class Loop:
         self.division = Division(self.steps, host.header, host.view, functools.partial(host.count, 0))
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
-        self.check = StepCheck(self.steps, self.run, self.nodes)
-        self.resumed_at: int | None = None
-        """The epoch at which the loop begins, if a framework's callback reports it; None if it has to be inferred."""
-        self.on_pass_end: Callable[[], None] = _nothing
-        """Called when a loader has ended a pass."""
-        self.on_step: Callable[[], None] = _nothing
-        """Called when a round of optimizer steps has ended, also for no-op steps."""
-        self.on_round: Callable[[Steps], None] = _nothing
-        """Called by `stepped`. `--auto` uses `on_step` for the script's counters, and this for its loss."""
-        self.prolongs: Callable[[], bool] = lambda: False
-        """Asked when a pass would end early; returns whether it is to go on with no-op steps."""
-        self.has_round_for_each_pass: Callable[[], bool] = lambda: False
-        """Asked when a pass begins; returns whether each pass uses up a round of a loop over a range."""
+        self.host, self.restored = host, restored
+        self.driver: LoopDriver = EpochDriver(self)
+        """Owns the loop's start, target and end; see `drive_by`."""
+        self.listener: LoopListener | None = None
+        self.check = StepCheck(self.steps, self.run, self.nodes, self.driver)
         self.step_was_of_pass = False
         """Whether the batches of the last step came from a pass that the nodes share."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
@@ -138,25 +139,14 @@ class Loop:
         self._skips_step = self._catches_up = False
         """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
         self._decisions = itertools.count(2)  # `begin_at` has the key with 1
-        self._training, self._host, self._restored = training, host, restored
+        self._training = training
         self._drawings: list[Drawing] = []
         """The objects that draw the batches of the training pass, and of later passes that are still open."""
-        self._jumps = self._counts_steps = False
-        """`_jumps`: whether the loop goes straight to the run's epoch, without a pass for each epoch before it.
-
-        `_counts_steps`: whether the loop counts steps and no epochs, as over `node.steps`, which makes it jump.
-        """
-        self._epoch_by_steps = False
-        """Whether the epoch at which the script has resumed is still to be derived from its scheduler's count of steps.
-        """
+        self._jumps = False
+        """Whether the loop goes straight to the run's epoch, without a pass for each epoch before it."""
         self._finished = False
         """Whether the model is the run's final one, and further steps on the script's loader must be no-op steps."""
         self.order_seed, self._data_compared = host.order_seed, False
-        self._target_is_set = False
-        """Whether `stepped` has no need to convert `--steps` to a target in samples, as that is done or done elsewhere.
-        """
-        self._suggested: Callable[[], int] | None = None
-        """Returns the length of a framework's training in samples; None for a plain loop."""
         self._buffers = KeptBuffers(training.model)
         """A copy of buffers such as BatchNorm's statistics, to undo what the forward passes of no-op batches change."""
         last_step = last_step_of(training.optimizers[0])
@@ -174,7 +164,13 @@ class Loop:
         """Undoes `_keep_files`."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
-        self.rates = Rates(training, restored, self.steps, self.run, self.check.warn, host.plateau, self.nodes)
+        self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
+
+    def drive_by(self, driver: Driver) -> Driver:
+        """Replace the loop's driver, once the script has shown which kind of loop it has. Return the new driver."""
+        driver.take_over(self.driver)
+        self.driver = self.check.driver = driver
+        return driver
 
     # The data
 
@@ -195,12 +191,12 @@ class Loop:
 
     @property
     def pass_is_prolonged(self) -> bool:
-        """Whether the training pass goes on only because of `prolongs`."""
+        """Whether the training pass goes on only because its driver `prolongs` it."""
         return (this := self.passes.current) is not None and this.prolonged and not this.closed
 
     def nodes(self) -> int:
         """Return the number of nodes that train."""
-        return count_nodes(self._host.view)
+        return count_nodes(self.host.view)
 
     @property
     def has_trained_alone(self) -> bool:
@@ -211,24 +207,14 @@ class Loop:
     @property
     def is_leaving(self) -> bool:
         """Whether this node was told to leave the run."""
-        return bool(self._host.view.leaving)
+        return bool(self.host.view.leaving)
 
     @property
     def ends_with_its_stream(self) -> bool:
         """Whether only the end of a stream ends the loop, which therefore cannot train any extra samples."""
         this = self.passes.current
-        is_counted = self.steps.least or self.check.asks_to_stop or self.check.by_framework
+        is_counted = self.driver.has_counter or self.driver.asks_to_stop or self.driver.by_framework
         return this is not None and this.shape is None and not is_counted and is_unchanged()
-
-    @property
-    def last_pass_has_ended(self) -> bool:
-        """Whether the latest training pass has yielded all its batches, and the run has ended or ends with it."""
-        if (this := self.passes.current) is None or not this.exhausted:
-            return False
-        run = self.run()
-        if run.ended or this.shape is None or self.steps.least_weight < 1:  # such a pass is less than an epoch
-            return run.ended
-        return 0 < run.target <= (this.epoch + 1) * this.shape.size
 
     def add_data(self, size: int) -> None:
         """Note that the script has a loader or sampler with epochs of `size` samples; 0 means a stream."""
@@ -241,17 +227,17 @@ class Loop:
 
         partner: return the name for a second data set, which is read together with the first.
         """
-        return self._host.run_id + "/partner" * partner
+        return self.host.run_id + "/partner" * partner
 
     def compare_data(self, data: Any, loader: DataLoader[Any] | None) -> None:
         """On rank 0, let the nodes compare a few samples of the first data set that is read with gradients enabled."""
         if not (self._data_compared or self.steps.detached or self.rank.index) and torch.is_grad_enabled():
             self._data_compared = True
-            self._host.compare_data(read_sums(data, loader))
+            self.host.compare_data(read_sums(data, loader))
 
     def new_seed(self) -> int:
         """Return a seed that no other node, rank or earlier start of this script has."""
-        return seed_of(self._host.seed, self.rank.index, self.progress().samples, next(self._seeds))
+        return seed_of(self.host.seed, self.rank.index, self.progress().samples, next(self._seeds))
 
     def shard(self, stream: Iterable[Any], batch_size: int | None) -> Shard:
         """Return this node's part of a stream; `Shard` explains `batch_size`."""
@@ -265,7 +251,7 @@ class Loop:
 
     def run_position(self) -> SharedRunPosition:
         """Return what tells the readers of streams, and that of `--batches`, which rows are this node's."""
-        host = self._host
+        host = self.host
         self._position = self._position or SharedRunPosition(
             host.source.place,
             host.source.position,
@@ -292,15 +278,14 @@ class Loop:
         if order is not None and not self.passes.is_training_data(order.size):
             self.check.other_pass(order.size)
             return None
-        if self.steps.no_op and not self.steps.detached and not self.check.asks_to_stop and self.run().ended:
-            self._host.finish()  # else the other nodes would wait until this loop has skipped all its epochs
-        # If the run is just short of an epoch's end, a jump would spend a whole round on the rest of that epoch.
-        self._jumps = jumps or (self._counts_steps and not self.has_round_for_each_pass())
+        if self.steps.no_op and not self.steps.detached and not self.driver.asks_to_stop and self.run().ended:
+            self.driver.finish()  # else the other nodes would wait until this loop has skipped all its epochs
+        self._jumps = jumps or self.driver.jumps_to_epoch()
         if order is not None and not self.passes.trained and not self.steps.detached:
-            self._find_first_epoch(order, shown_epoch)
+            self._begin_first_pass(order, shown_epoch)
         this = self.passes.begin(order, form, self.run(), jumps=self._jumps)
         self._drawings = [one for one in self._drawings if one.this is self.passes.current or not one.this.closed]
-        self._drawings.append(Drawing(self.passes, this, order, self._host.source))
+        self._drawings.append(Drawing(self.passes, this, order, self.host.source))
         return self._drawings[-1]
 
     def partner(self, order: Order, data: Any) -> Drawing | None:
@@ -314,13 +299,13 @@ class Loop:
         Raises `SystemExit` if the node leaves the run, unless the loop asks `should_stop`, and so ends by itself.
         """
         more = self._has_batch(drawing)
-        if not self.check.asks_to_stop:
-            self._host.between_batches()
+        if not self.driver.asks_to_stop:
+            self.host.between_batches()
         return more
 
     def prolongs_stream(self, drawing: Drawing) -> bool:
         """Return whether a pass goes on with no-op steps, although this node's part of its stream has ended."""
-        if prolongs := drawing.this is self.passes.current and self.prolongs():
+        if prolongs := drawing.this is self.passes.current and self.driver.prolongs():
             self.passes.prolong(drawing.this)
             self.skip_step(catching_up=False)
         return prolongs
@@ -344,9 +329,9 @@ class Loop:
         if (partner := self.partner(order(), form.data)) is not None:
             yield from partner.indices(order(partner=True))
             return
-        jumps = (self._jumps if self.passes.trained else self.check.asks_to_stop) if jumps is None else jumps
+        jumps = (self._jumps if self.passes.trained else self.driver.asks_to_stop) if jumps is None else jumps
         if (drawing := self.begin(order(), form, shown_epoch, jumps=jumps)) is None:
-            place = self._host.source.place() if torch.is_grad_enabled() else None
+            place = self.host.source.place() if torch.is_grad_enabled() else None
             yield from order().whole(self.passes.epoch + 1, place or ALONE)
             return
         try:
@@ -358,35 +343,7 @@ class Loop:
 
     # The steps
 
-    def numbered_steps(self, count: int) -> Iterator[int]:
-        """Yield the run's step before each step of the script, until the run ends; see `Node.steps`."""
-        self._counts_steps = self._target_is_set = self.rates.by_progress = self.check.asks_to_stop = True
-        count, step, header = self._host.target_steps or count, -1, self._host.header
-        self.mean_steps(Meaning.LIKELY_REFERENCE, count, has_epoch_limit=False)
-        while True:
-            run, earlier = self.run(), header.script_target  # the daemon may not have read the newest target yet
-            reached, target = self.steps.place(count, run)
-            # If steps differ in size, the target in samples is an estimate. It is renewed when it is off by more than a
-            # tenth of what is left, and so more often toward the end.
-            is_off = abs(target - header.script_target) > (target - run.progress) / 10 or self.passes.shape is not None
-            # With a loader, wait for the first step, which shows how many samples a step has.
-            if (self.steps.made or not self.passes.sizes) and is_off:
-                self._set_target(target)
-            # A step of a batch below the reference is less than a step of the run, so its number may come again.
-            before, step = step, max(step + (not self.steps.no_op and self.steps.scale >= 1), reached, 0)
-            self._host.between_batches()
-            ended, is_own_target = self.run().ended, self.run().target in (0, earlier, header.script_target)
-            # A node that has trained alone has the run's model anyway, so it keeps its last step.
-            is_last = is_own_target and step >= count - 1 and self.stops_alone and not self.has_trained_alone
-            if (ended or is_last) and before < count - 1 and not self.steps.detached:
-                self._host.finish_before_last_step()
-                self.skip_step(catching_up=False)
-                yield count - 1
-            if ended or is_last or (is_own_target and step >= count):
-                return
-            yield step
-
-    def mean_steps(self, meaning: Meaning, length: int = 0, *, has_epoch_limit: bool = True) -> None:
+    def set_meaning(self, meaning: Meaning, length: int = 0, *, has_epoch_limit: bool = True) -> None:
         """Note what the script's loop shows of its numbers of steps, and convert them accordingly; see `Steps`."""
         steps = self.steps
         steps.meaning, steps.length = meaning, steps.length or length
@@ -396,16 +353,7 @@ class Loop:
     def compare_batch(self) -> None:
         """Compare the script's batch with the run's reference batch, which may become known at any time."""
         if not self.steps.detached and self.own_batch.update(skipping=self.steps.no_op and self.skipping):
-            self._host.count(0)  # wakes the daemon
-
-    def suggest_target(self, samples: Callable[[], int]) -> None:
-        """Make the length of a framework's training the run's target, unless an option gives a target.
-
-        samples: returns that length, which changes if the reference batch becomes known later.
-        """
-        count, self._target_is_set = self._host.target_steps, True
-        self._suggested = self.in_samples(count, reference=True) if count else samples
-        self._set_target(self._suggested())
+            self.host.count(0)  # wakes the daemon
 
     def in_samples(self, count: int, *, reference: bool = False) -> Callable[[], int]:
         """Return a function that gives the samples in `count` steps, by the size of the script's present steps.
@@ -414,27 +362,6 @@ class Loop:
         """
         steps, convert = self.steps, functools.cache(functools.partial(self.steps.samples_at, count))
         return lambda: convert(steps.ratio if reference else steps.scale)
-
-    def begin_at(self, samples: int, left: int = 0) -> None:
-        """Let a new run begin at `samples`, where the script's own checkpoint has left off.
-
-        All ranks call this, before their first step or a few steps later; these steps then count on top. It waits for
-        the daemon, which may refuse; `run` then shows where the run is. With allreduce, a run always begins at 0.
-
-        left: the samples that the script's loop has yet to train; 0 if not known. If the run's target is just that
-            many, the run begins at 0.
-        """
-        host = self._host
-        if samples <= 0 or self.steps.detached or not host.stops_alone:
-            return
-        position = Position(self.steps.steps_at(samples), samples, self.epoch_samples, left)
-
-        def ask() -> None:
-            if host.header.samples <= self.steps.samples:  # else the checkpoint may be of this run's earlier script
-                ask_to_begin(host.header, position, functools.partial(host.count, 0))
-
-        host.source.relay((self.passes.trained, -1), ask)  # rank 0 asks, and shows all ranks the run's progress
-        self.rates.run_began()
 
     # A counter of the script that follows the run
 
@@ -451,41 +378,12 @@ class Loop:
             this is not None and this.exhausted and all(one.this.closed or not one.this.taken for one in self._drawings)
         )
 
-    def samples_in(self, steps: int) -> int:
-        """Return the run's progress after so many steps of one machine."""
-        return self.steps.samples_at(steps)
-
-    def run_step(self) -> RunSteps:
+    def counter_step(self) -> RunSteps:
         """Return the step that a counter is to show, and the run's length in steps, which is 0 without a target."""
         run, steps = self.run(), self.steps
         # Extra samples that this node still owes will hold the run back, so the counter must not show them.
-        done = steps.steps_at(run.progress - int(steps.owed))
+        done = steps.steps_at(run.progress - run.unearned)
         return RunSteps(done, run.target and steps.steps_at(run.target - 1) + 1)
-
-    def propose_target(self, samples: int) -> None:
-        """Make the length of the script's loop the run's target, unless an option gives one; 0 withdraws it."""
-        self.rates.loop_target = samples
-        if not self._host.target_steps and (samples or self._target_is_set):
-            self._target_is_set = True
-            self._set_target(samples)
-
-    def resume_at_step(self, step: int) -> int:
-        """Move the run to the step at which the script has resumed; return how many steps that leaves untrained.
-
-        A new run begins at that step. After a restart, the model is that of the node's checkpoint instead, which may be
-        older than the script's. Other nodes then train the steps in between, but a single node can only count them.
-        """
-        self.begin_at(samples := self.samples_in(step))
-        missing = samples - self.steps.of_others(self.run())
-        if missing <= 0 or self.rank.index or self.progress().nodes > 1 or not self.stops_alone:
-            return 0
-        self._host.count(missing)
-        return self.steps.steps_at(missing)
-
-    def count_no_epochs(self) -> None:
-        """Start later iterations over the loader in the run's current epoch, for a script that counts only steps."""
-        self._counts_steps = True
-        self.mean_steps(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
 
     def decide(self, decision: Callable[[], int]) -> int:
         """Return on each rank the number that `decision` returns on rank 0. Call it between two steps.
@@ -493,8 +391,8 @@ class Loop:
         Raises `SystemExit` if the node leaves the run.
         """
         key = self.passes.trained, -next(self._decisions)  # no batch has a negative number
-        relayed = self._host.source.relay(key, lambda: Batch(Kind.NO_OP, (), decision()))
-        self._host.between_batches()
+        relayed = self.host.source.relay(key, lambda: Batch(Kind.NO_OP, (), decision()))
+        self.host.between_batches()
         return decision() if relayed is None else relayed.reached
 
     def skip_step(self, *, catching_up: bool) -> None:
@@ -520,15 +418,10 @@ class Loop:
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
         if steps.no_op and not is_patched() and self.skipping:
             self._keep_files()
-        # The first step has shown how often the script calls its scheduler, so the position at which the script has
-        # restored that scheduler can be converted to an epoch. But a first step of one batch may be a short one.
-        if self._epoch_by_steps and steps.tried >= (1 if passes.step_batches > 1 else 2) and passes.shape is not None:
-            epoch = round(self.rates.resumed_at_step() / steps.steps_at(passes.shape.size))
-            passes.start_at(min(passes.first_epoch, epoch), resumed=True)
-            self._epoch_by_steps = False
+        if self.driver.start_is_open:
+            self.driver.settle_start()
         if first_of_pass := passes.current is not None and not passes.current.stepped:
             self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
-        self.check.by_framework = self.resumed_at is not None
         self.check.before_step(steps.batches, self._pause_s)
         self.rates.before_step(first_of_pass=first_of_pass)
         return steps.no_op
@@ -544,7 +437,7 @@ class Loop:
         self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
         self._skips_step, self.step_was_of_pass = False, batches is not None
         if self.steps.detached:
-            self.on_step()
+            self.driver.after_step()
             return 0
         if is_first:
             self._after_first_step(from_pass=batches is not None)
@@ -554,29 +447,24 @@ class Loop:
             self.own_batch.after_step(is_first=is_first)
         self.compare_batch()
         self.rates.after_step(self._pause_s)
-        self._host.header.samples_taken += self.steps.from_loader
-        self.on_step()
+        self.host.header.samples_taken += self.steps.from_loader
+        self.driver.after_step()
         return samples
 
     def stepped(self) -> None:
         """Do the work that needs the run's progress to include the last step. Called after no-op steps, too."""
         if self._position is not None and not self.steps.no_op:
             self._position.update(stepped=True)
-        self.on_round(self.steps)
-        count = self._host.target_steps
-        # Convert `--steps` to samples only once the usual size of a step is known, as the run keeps the first target
-        # that it gets. A first step may be short, or long if a `GradScaler` has skipped a step after an overflow.
-        is_known = self.passes.step_size_is_known or (self.steps.batch_size and not self.passes.sizes)
-        if self._suggested is not None:
-            self._set_target(self._suggested())
-        elif count and not self._target_is_set and (is_known or self.steps.made >= min(count, MEASURED_STEPS)):
-            self._target_is_set = not self._awaits_reference()
-            self._set_target(self.steps.place(count, self.run(), self.steps.ratio)[1])
+        if self.listener is not None:
+            self.listener.round_ended(self.steps)
+        if self.driver.target_is_open:
+            self.driver.update_target()
 
     def finish(self) -> None:
         """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
         self.passes.finish()
         self.check.loop_ended()
+        self.driver.loop_ended()
 
     def hand_over(self) -> None:
         """If the last pass was complete, let a loop after the next `join` of this model begin with the next epoch."""
@@ -592,7 +480,7 @@ class Loop:
         """
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
-        self._finished = finished and (bool(self.passes.sizes) or self._counts_steps or self.on_step is not _nothing)
+        self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
         if self._first_batches is not None:
             self._first_batches.close()
         self.own_batch.close()
@@ -609,7 +497,7 @@ class Loop:
         this, was_closed = drawing.this, drawing.this.closed
         unproven = not (self.steps.made or self.steps.detached) and self._rate_is_unproven()
         probes = self.steps.tried == 1 and not this.after_end and unproven
-        if drawing.goes_on(probes=probes, prolongs=lambda: this is self.passes.current and self.prolongs()):
+        if drawing.goes_on(probes=probes, prolongs=lambda: this is self.passes.current and self.driver.prolongs()):
             if this.prolonged:
                 self.skip_step(catching_up=False)
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
@@ -624,8 +512,9 @@ class Loop:
                 if self._skips_step:  # the no-op step that is due comes in the next pass
                     self._buffers.keep()
             self.check.pass_ended(this)
-            if self.last_pass_has_ended and not self.steps.detached:
-                mark_ended(self._host.header)
+            self.driver.pass_ended()
+            if self.driver.last_pass_has_ended and not self.steps.detached:
+                mark_ended(self.host.header)
         return False
 
     def _keep_files(self) -> None:
@@ -657,60 +546,18 @@ class Loop:
         else:
             self._buffers.forget()
 
-    def _awaits_reference(self) -> bool:
-        """Return whether `--steps` must not be converted yet, as the run keeps the first target that it gets."""
-        count = self._host.target_steps
-        is_due = self.has_donor and self.follows_counters and self.steps.made < min(count, REFERENCE_STEPS)
-        return is_due and self.own_batch.lacks_reference
-
-    def _set_target(self, samples: int) -> None:
-        """Tell the daemon the script's target in samples, if it has changed."""
-        if not self.steps.detached and self._host.header.script_target != samples and not self._awaits_reference():
-            self._host.header.script_target = samples
-            self._host.count(0)  # wakes the daemon
-
     def _count(self, samples: int) -> None:
         """Count samples that belong to no step, such as those that `drop_last` leaves out."""
         self.steps.add(samples)
-        self._host.count(samples)
+        self.host.count(samples)
 
-    def _find_first_epoch(self, order: Order, shown: int) -> None:
-        """Find the epoch at which the script's loop begins, which is not 0 if the script has resumed by itself.
-
-        The first of these that is known decides: the epoch that a framework reports, the epochs of an earlier loop over
-        the model, the position of a scheduler if it can be an epoch, the argument of `set_epoch`, and the variable of
-        the script's loop. Without any of them, a script that has resumed is taken to be in the run's epoch, and any
-        other script in epoch 0.
-
-        shown: the argument of the script's last call of `set_epoch`.
-        """
-        self._host.header.order_digest = order.digest
+    def _begin_first_pass(self, order: Order, shown: int) -> None:
+        """Put the loop at the epoch at which it begins. shown: the argument of the last call of `set_epoch`."""
+        self.host.header.order_digest = order.digest
         self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
-        scheduled, epochs = self.rates.resumed_at(), Epochs()
-        resumed = bool(scheduled or self._restored.by_script)
-        if self.resumed_at is None and not self.passes.earlier_epochs:
-            epochs = epochs_of_loop(scheduled, resumed=resumed)
-            self.begin_at(epochs.done * order.size, epochs.left * order.size)
+        first, resumed = self.driver.first_epoch(order.size, shown, jumps=self._jumps)
         run = self.run().progress // order.size
-        if self.resumed_at is not None:
-            first = self.resumed_at
-        elif self.passes.earlier_epochs:
-            first, resumed = self.passes.earlier_epochs, False
-        elif 0 < scheduled <= run + 1:
-            first = scheduled
-        elif shown > 1 or (shown and resumed):  # a new loop may count from 1
-            first = shown
-        elif 0 < epochs.done <= run + 1 and not scheduled:
-            first = epochs.done
-        else:
-            first, self._epoch_by_steps = run if resumed else 0, scheduled > 0
-            if run and resumed and not scheduled and not self._jumps:
-                self.check.warn(
-                    "the script has resumed from a checkpoint of its own, but does not show at which epoch, so it is "
-                    f"taken to be in the run's epoch {run}: restore its scheduler, too, or call "
-                    "set_epoch(epoch) before each pass, on a DistributedSampler or on the result of node.loader(loader)"
-                )
         self.passes.start_at(max(min(first, run), self.passes.earlier_epochs), resumed=resumed)
         if not math.isclose(self._training.dataset_size or order.size, order.size, rel_tol=0.01):
             self.check.warn(
@@ -726,15 +573,15 @@ class Loop:
 
         from_pass: whether the batches of the step came from a pass that the nodes share.
         """
-        if (saved := self._restored.random) is not None:
+        if (saved := self.restored.random) is not None:
             set_random_states(saved)
         if saved is None or self.rank.index:
-            seed_all(own_seed(self.new_seed(), self._host.header.step))
+            seed_all(own_seed(self.new_seed(), self.host.header.step))
         if not from_pass and (self._position is None or is_unchanged()):
-            seed = seed_of(self._host.seed, self.progress().samples)
-            self._first_batches = ChosenBatches(self._training.model, self._host.header, self.rank.index, seed)
+            seed = seed_of(self.host.seed, self.progress().samples)
+            self._first_batches = ChosenBatches(self._training.model, self.host.header, self.rank.index, seed)
         counted = from_pass or self._training.batch_size_given or self.steps.set_by_script is not None
-        counted = counted or self._counts_steps or self._host.target_steps > 0 or self.steps.batch_size > 0
+        counted = counted or self.driver.counts_steps or self.host.target_steps > 0 or self.steps.batch_size > 0
         if not counted and self.run().target:
             self.check.warn(
                 "adpsgd-node does not know the batch size, so each step counts as only one sample, and the run trains "

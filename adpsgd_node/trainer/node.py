@@ -44,6 +44,7 @@ from adpsgd_node.trainer.data.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.drivers.numbered_steps import NumberedSteps
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
@@ -288,7 +289,7 @@ class Node:
         """
         if count < 1:
             raise ConfigError(f"node.steps({count}): expected 1 or more steps")
-        return self._loop.numbered_steps(int(count))
+        return NumberedSteps(self._loop).numbers(int(count))
 
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
         """Return a sampler that shuffles `data`, and assigns it as `node.loader` does, for a loader made after `join`.
@@ -373,7 +374,7 @@ class Node:
     @property
     def should_stop(self) -> bool:
         """Whether to leave the training loop: the run has ended, or this node is asked to stop or is detached."""
-        self._loop.check.asks_to_stop = True
+        self._loop.driver.asks_to_stop = True
         if self._attached and os.getpid() == self._pid:  # the loop is done with its last step
             self._saver.loop_checked_stop()
             self._count_published()
@@ -685,12 +686,9 @@ class Node:
             stops_alone=stops_alone,
             between_batches=self._between_batches,
             finish=self.finish,
-            finish_before_last_step=self._finish_before_last_step,
+            keeps_best=lambda: self._keeps_best,
+            vote_to_end=functools.partial(self.end_run, vote=True),
         )
-
-    def _finish_before_last_step(self) -> None:
-        if not self._keeps_best:
-            self.finish()
 
     def _progress(self) -> Progress:
         """Return the run's progress. Unlike `progress`, this does not note that the script has read it."""

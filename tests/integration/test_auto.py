@@ -73,7 +73,7 @@ async def test_a_script_that_joins_itself_is_left_alone(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way_out", ["break", "return"])
+@pytest.mark.parametrize("way_out", ["break", "return", "raise StopIteration"])
 async def test_without_a_target_a_script_saves_the_runs_model_or_is_told_that_it_has_not(nodes: Nodes, way_out: str):
     code = f"""
 print("ready", flush=True)
@@ -83,7 +83,8 @@ def fit(left):
         for inputs, _ in loader:
             {STEP}
         if not (left := left - 1): {way_out}
-fit(8)
+try: fit(8)
+except StopIteration: pass
 torch.save(model.state_dict(), "model.pt")
 """
     options = ("--auto", "--emulate-step-ms=25")
@@ -94,8 +95,8 @@ torch.save(model.state_dict(), "model.pt")
     (nodes.folder / "go").touch()
     for node in (a, b):
         assert await node.ended() == 0, node.text()
-        assert ("this node's own model" in node.text()) == (way_out == "return")
-        if way_out == "break":
+        assert ("this node's own model" in node.text()) == ("raise" in way_out)
+        if "raise" not in way_out:
             torch.testing.assert_close(torch.load(node.folder / "model.pt"), load_file(node.model), rtol=0, atol=0)
 
 

@@ -11,13 +11,14 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from adpsgd_node.auto.counters import advice, hooks, rewriting, site
-from adpsgd_node.auto.counters.following import Counters
+from adpsgd_node.auto.counters import advice, hooks, repeat, rewriting, site
+from adpsgd_node.auto.counters.epochs import place_of_reading
+from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.source import frames
-from adpsgd_node.trainer.node import loop_of
+from adpsgd_node.trainer.node import final_result, loop_of
 from support.assigning_daemon import Script, scripts
 
 
@@ -30,7 +31,6 @@ class CountedScript:
         self.noted_after_finish: list[Any] = []
         self.warnings: list[str] = []
         self.said: list[str] = []
-        self.finished = False
         patch.setattr(advice, "warn", lambda text, options=(): self.warnings.append(" ".join((text, *options))))
         patch.setattr(advice, "say", self.said.append)
 
@@ -59,10 +59,16 @@ class CountedScript:
         script = self.script
         script.others, self._node = others, script.join(place=DataParallelRank(0, 2 if others else 1), **run)
         loop = loop_of(self._node)
-        loader = self._node.loader(DataLoader(range(samples))) if samples else loop.count_by_steps()
-        lines = [number for number, line in enumerate(source.splitlines(), 1) if "for " in line and "loader" in line]
-        Counters(loop, (str(self._path), lines[0]) if lines else None, self._finish, lambda _: None)
-        variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self._note}
+        reading: list = []
+
+        def collate(batch: list) -> Any:
+            if not loop.passes.trained:  # the first place is this function
+                reading[:] = place_of_reading()[1:]
+            return torch.tensor(batch)
+
+        loader = self._node.loader(DataLoader(range(samples), collate_fn=collate)) if samples else loop.count_by_steps()
+        loop.drive_by(CounterDriver(loop, reading, lambda _: None))
+        variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self.note}
         variables |= {"train": self.train, "backward": lambda: script.backward([0]), "update": script.step}
         variables["script"] = script
         run_code(code, variables)
@@ -72,13 +78,13 @@ class CountedScript:
         self.script.backward([0])
         self.script.step()
 
-    def _note(self, value: Any) -> None:
+    def note(self, value: Any) -> None:
         self.noted.append(value)
         self.noted_after_finish += [value] * self.finished
 
-    def _finish(self) -> None:
-        self.finished = True
-        self._node.finish()
+    @property
+    def finished(self) -> bool:
+        return final_result(self._node) is not None
 
 
 # The stack of a script ends at the file that runs it, so that file must have none of the script's functions.
@@ -89,12 +95,10 @@ run_code = eval(compile("lambda code, variables: exec(code, variables)", _RUNNER
 def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[CountedScript]:
     """As a fixture: yield a script, and forget its counters afterwards."""
     monkeypatch.setattr(frames, "_RUNNER", _RUNNER)
-    for hook in ("on_look", "is_repeating", "on_left"):
-        monkeypatch.setattr(hooks, hook, None)
-    monkeypatch.setattr(site.INTERVAL, "is_between_epochs", lambda: False)
+    monkeypatch.setattr(site.SCRIPT, "driver", None)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
     monkeypatch.setattr(hooks, "is_loader", lambda thing: isinstance(thing, DataLoader))
     with scripts(monkeypatch) as script:
         yield CountedScript(script, monkeypatch, tmp_path)
-    for table in (site.SITES, site.INTERVAL.sites, rewriting.SOURCES, hooks.looks):
+    for table in (site.SITES, site.SCRIPT.sites, rewriting.SOURCES, hooks.reads, repeat.REPEATED):
         table.clear()

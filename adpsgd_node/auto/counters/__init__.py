@@ -7,10 +7,12 @@ rate, evaluation, saving and end then follow the run by themselves.
 - `rewriting` compiles the script and the project's modules with calls of `hooks`.
 - `hooks` passes each value of a possible counter to its `Site`, which measures whether it grows in step with the
   optimizer. `iteration` does that for the variable of a `for` loop.
-- `source` and `formula` read from the script's source which values it waits for, and where its loop ends. `stack`
-  evaluates these tests in the frames that are running. `habits` finds uses of a counter that deserve a warning.
+- `stack` evaluates in the running frames which values the script waits for, and where its loop ends. The package
+  `source` reads the source for it.
 - `following` chooses the counters that follow the run, and moves them by the rule in `core/loop/counter.py`. `advice`
   has its warnings.
+- `carried` sees to the variables that the loop carries to its rate and its loss, and `repeat` lets some of them keep
+  up with a jump.
 - `epochs` finds the number of epochs of a loop over a DataLoader, and `early_stopping` keeps the epochs that the script
   skips from ending that loop.
 """

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from adpsgd_node.auto.counters.repeat import MAX_REPEATS, REPEATED
 from adpsgd_node.auto.counters.site import Site
-from adpsgd_node.auto.counters.stack import End, Stack, Waits, waits_in
+from adpsgd_node.auto.counters.stack import End, Places, Stack, Waits, waits_in
+from adpsgd_node.core.loop.carry import Carry, Effect, tested
 from adpsgd_node.core.loop.counter import Course, Wait
 from adpsgd_node.source.frames import Running
 
@@ -26,6 +28,12 @@ class Counter:
         self.is_visited_by_all = False
         """Whether each node stops at the counter's present value, because the script changes its state there."""
         self.ends: list[End] = []
+        self.carries: list[Carry] = []
+        """The statements that carry something to the rate or the loss, and whose turn this counter decides."""
+        self.asked_at = 0
+        """The optimizer step after which `keep_up` was last called."""
+        self._repeated = 0
+        """The steps by which the counter is below the highest value that it has had in its lap."""
         self._before_step: list[Wait] = []
         """The tests that come before the optimizer step in the script's loop."""
         self._waits: Waits = {}
@@ -49,9 +57,9 @@ class Counter:
             self.ends, self._waits = stack.ends(self.site), stack.waits(self.site)
             self._before_step = list(stack.waits(self.site, before_step=True).values())
 
-    def look(self, running: Running) -> None:
+    def read_called(self, running: Running, scheduling: Places) -> None:
         """Evaluate the counter's tests in a function that the script has just called."""
-        self._called |= waits_in(running, self.site, by_value=True)
+        self._called |= waits_in(running, self.site, scheduling, by_value=True)
         for key in list(self._called)[:-MAX_CALLED_WAITS]:
             del self._called[key]
 
@@ -77,4 +85,23 @@ class Counter:
             per_step=self.site.per_step,
             last=None if last is None else last - increment,
             waits=self.waits(called=called),
+            carries=self.carries,
         )
+
+    def keep_up(self, steps: int) -> list[Carry]:
+        """Tell the statements that are repeated of a jump from the present value, once in each optimizer step.
+
+        Returns the statements that the jump may leave out, as the source does not show when they run.
+        """
+        course = self.course(self.site.value or 0, called=False)
+        begins_lap = self.lap != self.site.laps
+        new = 1 if begins_lap else steps + 1 - self._repeated  # the steps that the counter has not been at before
+        self._repeated = max(0, -new)
+        repeats = [(REPEATED[one.key], one) for one in self.carries if one.key in REPEATED]
+        for repeat, _ in repeats:
+            repeat.times = int(new > 0)
+        for repeat, carry in repeats:
+            if new > 1 and course.runs(carry, steps - 1):
+                repeat.times = min(new, MAX_REPEATS)
+        unknown = (one for one in self.carries if one.effect is Effect.UNKNOWN)
+        return [one for one in unknown if any(course.runs(one, at) for at in tested(range(steps)))]

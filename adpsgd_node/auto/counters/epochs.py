@@ -7,36 +7,47 @@ loop, and it is withdrawn as soon as a round turns out otherwise.
 
 from __future__ import annotations
 
+import ast
+
 from adpsgd_node.auto.counters.hooks import passes_over
 from adpsgd_node.auto.counters.site import Site
 from adpsgd_node.auto.counters.stack import Stack
 from adpsgd_node.core.loop.passes import Pass, Passes
-from adpsgd_node.source.frames import frames, script_frames
-from adpsgd_node.source.syntax import is_at_header
+from adpsgd_node.source.frames import frames, running_frames
+from adpsgd_node.source.stages import begins_again, trains_again
+from adpsgd_node.source.syntax import called_name, is_at_header, walk
 
-Place = tuple[str, int]
-"""A file and a line in it."""
+Reading = list[tuple[str, int]]
+"""File and line of the function that takes a batch from the loader, and of its callers; the innermost first."""
 
 
-def place_of_reading() -> Place | None:
-    """Return where the script takes the present batch from its loader; None if `itertools.cycle` does."""
-    frame = next(script_frames(), None)
-    if frame is None or any(one.f_code is passes_over.__code__ for one in frames()):
-        return None
-    return frame.f_code.co_filename, frame.f_lineno
+def place_of_reading() -> Reading:
+    """Return where the script takes the present batch from its loader.
+
+    The list ends at a function that begins pass after pass, as its callers see no epochs. It is empty for a batch that
+    `itertools.cycle` takes.
+    """
+    places: Reading = []
+    for running in () if any(one.f_code is passes_over.__code__ for one in frames()) else running_frames():
+        places.append((running.scope.file, running.line))
+        if begins_again(running):
+            break
+    return places
 
 
 class EpochLoop:
     """Follows the loops around the training passes of one script."""
 
-    def __init__(self, passes: Passes, reading: Place | None) -> None:
-        """reading: the result of `place_of_reading` for the first training batch; None without a loader."""
+    def __init__(self, passes: Passes, reading: Reading) -> None:
+        """reading: the result of `place_of_reading` for the first training batch; empty without a loader."""
         self.epochs: int | None = None
         """The run's epochs at the end of the script's loop; None if they are not plain."""
         self.depth: int | None = None
         """Number of loops around the `for` loop over the loader; None if no such loop takes the batches."""
         self.is_endless = False
         """Whether the outermost loop has no end in its header, as `while True` has none."""
+        self.numbers_batches: Site | None = None
+        """The inner loop of `batches = iter(loader)`, `for index in range(n): next(batches)`; None for other loops."""
         self.around_step: set[str] = set()
         """The keys of the loops around the optimizer step."""
         self.whole_training: str | None = None
@@ -50,20 +61,30 @@ class EpochLoop:
 
     def begin(self, stack: Stack) -> None:
         """Read the script's loops at its first step."""
-        file, line = self._reading or ("", 0)
-        headers = (one.running.scope.file == file and is_at_header(one.node, line) for one in stack.loops)
-        self.depth = next((depth for depth, is_header in enumerate(headers) if is_header), None)
+        headers = (
+            depth
+            for wrappers, (file, line) in enumerate(self._reading)
+            for depth, one in enumerate(stack.loops)
+            # An outermost loop over a wrapper may as well be one over an endless stream.
+            if one.running.scope.file == file and is_at_header(one.node, line) and (depth or not wrappers)
+        )
+        self.depth = next(headers, None)
+        if self.depth is None and self._reading and len(stack.loops) > 1 and _begins_pass_in_each_round(stack):
+            self.numbers_batches = stack.loops[1].site
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
         self.around_step = {one.key for one in stack.loops}
-        if not stack.loops or stack.trains_again():
+        if not stack.loops or trains_again(stack.frames):
             return
-        # A function that makes one pass is usually called for each epoch, even if no loop is seen around it.
-        if self.depth != 0 or stack.loops[0].running.frame.f_code.co_name in ("<module>", "main"):
-            self.whole_training = stack.loops[0].key
-        site = stack.loops[0].site if self.depth else None
+        self.whole_training = stack.loops[0].key
+        site = self._outermost if self.depth != 0 else None
         if site is not None and site.length is not None and not site.reads_data:
             self._site = site
+
+    @property
+    def rounds(self) -> int:
+        """The rounds that the outermost loop has begun; 0 if it does not run over numbers."""
+        return 0 if self._outermost is None else self._outermost.counted
 
     def has_rounds_left(self) -> bool:
         """Return whether the outermost loop runs over a range, and has not reached its end, as after a `break`."""
@@ -73,7 +94,7 @@ class EpochLoop:
     def has_round_for_each_pass(self) -> bool:
         """Return whether the outermost loop runs over a range, and iterates over the loader once in each round.
 
-        Call it when a pass begins. It detects a loop over epochs even if the script wraps its loader, so that `depth`
+        Call it when a pass begins. It detects a loop over epochs even if a prefetcher reads the loader, so that `depth`
         is None.
         """
         site = self._outermost
@@ -81,10 +102,11 @@ class EpochLoop:
             return False
         return site.counted == self._passes.trained + 1
 
-    def after_step(self, index: Site | None = None) -> None:
+    def after_step(self, index: Site | None, *, has_counter: bool) -> None:
         """Update `epochs` after the first step of each training pass.
 
         index: the index of the batches, if it follows the run. Its last value ends a pass that may have batches left.
+        has_counter: whether a counter follows the run.
         """
         passes, site, before = self._passes, self._site, self.last_pass
         this = self.last_pass = passes.current
@@ -92,7 +114,15 @@ class EpochLoop:
             return
         has_ended = before is None or before.exhausted or (index is not None and index.earlier_lap_was_whole)
         is_whole = this.shape is not None and not this.shape.endless and has_ended
-        if not is_whole or passes.trained != site.counted or site.laps > 1:
+        if not is_whole or passes.trained != site.counted or site.laps > 1 or (self.depth is None and has_counter):
             self._site = self.epochs = None
         elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs
             self.epochs = this.epoch + 1 + site.length - site.counted
+
+
+def _begins_pass_in_each_round(stack: Stack) -> bool:
+    """Return whether the script calls `iter` between its two outermost loops."""
+    outer, inner = stack.loops[:2]
+    between = stack.frames[stack.frames.index(outer.running) + 1 : stack.frames.index(inner.running) + 1]
+    nodes = set(walk([*outer.node.body, *(statement for one in between for statement in one.scope.node.body)]))
+    return any(isinstance(one, ast.Call) and called_name(one) == "iter" for one in nodes - set(walk([inner.node])))

@@ -10,23 +10,17 @@ from __future__ import annotations
 import itertools
 import sys
 from collections.abc import Callable, Iterator
-from types import FrameType
 from typing import Any
 
 from adpsgd_node.auto.counters.iteration import iterate, numbering_of
-from adpsgd_node.auto.counters.site import SITES
+from adpsgd_node.auto.counters.repeat import REPEATED as REPEATED
+from adpsgd_node.auto.counters.site import SCRIPT, SITES
 
-LOOKS = 8
-"""Calls of one function in which its tests are evaluated, each time that `looks` is cleared."""
+READS = 8
+"""Calls of one function in which its tests are evaluated, each time that `reads` is cleared."""
 
-looks: dict[str, int] = {}
+reads: dict[str, int] = {}
 """How often the tests of each function were evaluated."""
-on_look: Callable[[FrameType], None] | None = None
-"""Evaluates the tests of a function in its frame; None while no counter is measured."""
-is_repeating: Callable[[str], bool] | None = None
-"""Answers `repeats` once the script has joined."""
-on_left: Callable[[str], None] | None = None
-"""Gets the key of each loop that ends once the script has joined."""
 is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
 is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
 schedulers: list[Any] = []
@@ -39,7 +33,7 @@ def jumps(key: str, value: object) -> bool:
     """Note that the script has incremented a variable to `value`; return whether it is to add `jump(key)`, too."""
     if is_compiling() or type(value) is not int or (site := SITES.get(key)) is None or site.retired:
         return False
-    if schedulers and schedulers[-1].moves_its_count(counter_follows=site.named or site.ask is not None):
+    if schedulers and schedulers[-1].moves_its_count(counter_follows=site.named or site.follows):
         return False
     if left_out := site.count(value):
         _jumps[key] = left_out * site.increment
@@ -59,22 +53,22 @@ def over(key: str, iterable: Any) -> Any:
     return iterable if numbering is None else iterate(site, iterable, numbering)
 
 
-def look(key: str) -> None:
+def called(key: str) -> None:
     """Note the call of a function that may test a counter, as `save_if_due(step)` does."""
-    if not is_compiling() and on_look is not None and (count := looks.get(key, 0)) < LOOKS:
-        looks[key] = count + 1
-        on_look(sys._getframe(1))
+    if not is_compiling() and SCRIPT.driver is not None and (count := reads.get(key, 0)) < READS:
+        reads[key] = count + 1
+        SCRIPT.driver.read_called(sys._getframe(1))
 
 
 def repeats(key: str) -> bool:
     """Return whether this is a training loop that skips what the run has trained, and so sees no new model."""
-    return not is_compiling() and is_repeating is not None and is_repeating(key)
+    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.is_repeating(key)
 
 
 def left(key: str) -> None:
-    """Note that a loop has ended, or was left by `break`."""
-    if not is_compiling() and on_left is not None:
-        on_left(key)
+    """Note that a loop has ended, or was left by `break` or `return`."""
+    if not is_compiling() and SCRIPT.driver is not None:
+        SCRIPT.driver.left(key)
 
 
 def cycle(function: Any) -> Any:

@@ -6,11 +6,15 @@
     for step in steps:        for step in __counters__.over(KEY, steps):
 
     def save_if_due(step):    def save_if_due(step):
-        if step % 9 == 0:         __counters__.look(KEY)
+        if step % 9 == 0:         __counters__.called(KEY)
                                   if step % 9 == 0:
 
-A call of `__counters__.left(KEY)` follows the outermost loop of each function, and `early_stopping` rewrites what
-counts the epochs without an improvement.
+    lr *= 0.999               if KEY in __counters__.REPEATED:
+                                  while __counters__.REPEATED[KEY].again(): lr *= 0.999
+                              else: lr *= 0.999
+
+`next(rates)` can be repeated in the same way. A call of `__counters__.left(KEY)` follows the outermost loop of each
+function, and precedes each `return` in it. `early_stopping` rewrites what counts the epochs without an improvement.
 
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
 `.pyc` file. TorchScript and Triton compile the source, which is unchanged; numba is given the original bytecode.
@@ -33,9 +37,11 @@ from typing import Any
 
 from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import early_stopping, hooks
+from adpsgd_node.auto.counters.repeat import REPEATABLE
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.config import auto_options
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
+from adpsgd_node.source.formula import is_pure
 from adpsgd_node.source.syntax import (
     MAX_SOURCE_BYTES,
     SOURCES,
@@ -43,6 +49,7 @@ from adpsgd_node.source.syntax import (
     add_import,
     called_name,
     incremented,
+    is_variable,
     key_of,
     last_name,
     located,
@@ -134,11 +141,30 @@ class _Rewriter(ast.NodeTransformer):
         """Whether the present function may be a training loop, or a part of one."""
         self._around: list[Any] = []
         """The body of the present function, or else of the module, and the loops around the present statement."""
+        self._updates: set[ast.stmt] = set()
+        """The statements that are to become repeatable."""
         self._class: ast.ClassDef | None = None
 
     def visit_Module(self, node: ast.Module) -> ast.AST:
         self._around = [node]
-        return self.generic_visit(node)
+        self.generic_visit(node)
+        # This comes last, as the rewriting of early stopping looks for the original statements.
+        for owner in list(ast.walk(node)):
+            for block in (getattr(owner, name, None) for name in ("body", "orelse", "finalbody")):
+                if isinstance(block, list):
+                    block[:] = [self._repeatable(one) if one in self._updates else one for one in block]
+        return node
+
+    def _repeatable(self, node: ast.stmt) -> Any:
+        is_repeated, repeat = self._repeat(node, "again")
+        return located(ast.If(is_repeated, [ast.While(ast.Call(repeat, [], []), [node], [])], [node]), node)
+
+    def _repeat(self, node: ast.stmt | ast.expr, method: str) -> tuple[ast.expr, ast.expr]:
+        """Return the expressions `KEY in REPEATED` and `REPEATED[KEY].method` for a statement or call."""
+        REPEATABLE.add(key := key_of(self._path, node))
+        table = self._call("REPEATED").func
+        repeat = ast.Subscript(table, ast.Constant(key), ast.Load())
+        return ast.Compare(ast.Constant(key), [ast.In()], [table]), ast.Attribute(repeat, method, ast.Load())
 
     def visit_ClassDef(self, node: ast.ClassDef) -> ast.AST:
         with self._inside(node, may_train=False):
@@ -155,8 +181,8 @@ class _Rewriter(ast.NodeTransformer):
             self.generic_visit(node)
         if may_train and any(map(_may_wait, inner)):
             at = int(ast.get_docstring(node, clean=False) is not None)
-            look = ast.Expr(self._call("look", ast.Constant(f"{self._path}:{node.lineno}")))
-            node.body.insert(at, located(look, node.body[at]))
+            call = ast.Expr(self._call("called", ast.Constant(f"{self._path}:{node.lineno}")))
+            node.body.insert(at, located(call, node.body[at]))
         return node
 
     visit_AsyncFunctionDef = visit_FunctionDef
@@ -168,9 +194,16 @@ class _Rewriter(ast.NodeTransformer):
         self._around.pop()
         if may_train:
             early_stopping.rewrite(node, lambda: self._call("repeats", ast.Constant(key)))
-        if may_train and len(self._around) == 1:
-            return [node, located(ast.Expr(self._call("left", ast.Constant(key))), node)]
-        return [node]
+        return [node, self._left(node)] if may_train and len(self._around) == 1 else [node]
+
+    def visit_Return(self, node: ast.Return) -> list[ast.AST]:
+        self.generic_visit(node)
+        loops = [loop for loop in self._around[1:2] if self._may_train and _may_step(loop)]
+        return [*(self._left(loop, node) for loop in loops), node]
+
+    def _left(self, loop: ast.stmt, place: ast.stmt | None = None) -> ast.AST:
+        call: ast.AST = located(ast.Expr(self._call("left", ast.Constant(key_of(self._path, loop)))), place or loop)
+        return call
 
     def visit_For(self, node: ast.For) -> list[ast.AST]:
         may_step, statements = _may_step(node), self.visit_While(node)
@@ -186,6 +219,8 @@ class _Rewriter(ast.NodeTransformer):
 
     def visit_AugAssign(self, node: ast.AugAssign | ast.Assign) -> ast.AST | list[ast.AST]:
         self.generic_visit(node)
+        if self._may_train and _may_carry(node, self._around):
+            self._updates.add(node)
         if (found := incremented(node)) is None:
             return node
         (target, amount), innermost = found, self._around[-1]
@@ -211,6 +246,8 @@ class _Rewriter(ast.NodeTransformer):
         self.generic_visit(node)
         if called_name(node) == "cycle" and len(node.args) == 1 and not isinstance(self._around[0], ast.ClassDef):
             node.func = located(self._call("cycle", node.func), node.func)
+        elif ast.unparse(node.func) == "next" and self._may_train and node.args and is_variable(node.args[0]):
+            node.func = located(ast.IfExp(*self._repeat(node, "next"), node.func), node.func)
         return node
 
     def _add_site(self, node: ast.stmt, variable: str, *, likely: bool) -> ast.Constant | None:
@@ -220,7 +257,13 @@ class _Rewriter(ast.NodeTransformer):
             return None
         key, is_loop = key_of(self._path, node), isinstance(node, ast.For)
         SITES[key] = Site(
-            file=self._path, line=node.lineno, module=self._module, variable=variable, is_loop=is_loop, named=named
+            key=key,
+            file=self._path,
+            line=node.lineno,
+            module=self._module,
+            variable=variable,
+            is_loop=is_loop,
+            named=named,
         )
         return ast.Constant(key)
 
@@ -239,6 +282,22 @@ class _Rewriter(ast.NodeTransformer):
 def _may_step(loop: ast.For | ast.While) -> bool:
     """Return whether a loop may make optimizer steps, as it calls a function that could."""
     return any(isinstance(one, ast.Call) and called_name(one) not in _NO_TRAINING for one in walk(loop.body))
+
+
+def _may_carry(node: ast.AugAssign | ast.Assign, around: list[Any]) -> bool:
+    """Return whether a statement only does arithmetic on a variable that outlives the step, as `lr *= 0.999` does.
+
+    around: the statement's function or module, and the loops around the statement.
+    """
+    target = node.target if isinstance(node, ast.AugAssign) else node.targets[0]
+    if not is_variable(target) or not is_pure(node.value):
+        return False
+    if isinstance(node, ast.Assign) and ast.unparse(target) not in variables(node.value):
+        return False
+    if len(around) > 1 and _may_step(around[1]):
+        return True
+    shared = (one for one in walk(around[0].body) if isinstance(one, ast.Global | ast.Nonlocal))
+    return not isinstance(target, ast.Name) or any(target.id in one.names for one in shared)
 
 
 def _may_wait(node: ast.AST) -> bool:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from adpsgd_node.auto.counters.following import CounterDriver
 
 BURST = 4096
 BURST_S = 0.1
@@ -18,6 +21,7 @@ class Site:
     A *lap* is a sequence of values from the counter's start. A counter has several laps if it restarts in each epoch.
     """
 
+    key: str
     file: str
     line: int
     module: str
@@ -37,6 +41,8 @@ class Site:
     """Number of values in a lap of a `for` loop; None if it is not known."""
     reads_data: bool = False
     """Whether a `for` loop takes an item of other data with each value, as `enumerate(loader)` does."""
+    has_schedules: bool = False
+    """Whether the items of a `for` loop have further numbers, which jump with the counter."""
     laps: int = 0
     earlier_lap_was_whole: bool = False
     """Whether the lap of a `for` loop before the present one has had all of its `length` values."""
@@ -44,8 +50,8 @@ class Site:
     """Number of values that the lap has had so far, including those that were left out."""
     per_step: int = 0
     """Number of values in an optimizer step; 0 until two steps in a row have had the same number."""
-    ask: Callable[[Site], int] | None = None
-    """Returns how many values the counter leaves out; None unless the counter follows the run."""
+    follows: bool = False
+    """Whether the counter follows the run."""
     retired: bool = False
     """Whether the site has proven to be no counter of steps; see `BURST`."""
     _ticks: int = 0
@@ -72,13 +78,13 @@ class Site:
         elif not self.per_step:
             self.increment = value - before
         if not self._ticks:
-            INTERVAL.sites.append(self)
-            self._counts_epochs = INTERVAL.is_between_epochs()
+            SCRIPT.sites.append(self)
+            self._counts_epochs = SCRIPT.driver is not None and SCRIPT.driver.loop.is_between_epochs()
         self._ticks += 1
         if not self._ticks % BURST:
             now = time.monotonic()
-            self.retired, self._burst_began = now - self._burst_began < BURST_S and self.ask is None, now
-        left_out = 0 if self.ask is None else self.ask(self)
+            self.retired, self._burst_began = now - self._burst_began < BURST_S and not self.follows, now
+        left_out = SCRIPT.driver.left_out(self) if self.follows and SCRIPT.driver else 0
         self.value += left_out * self.increment
         self.counted += 1 + left_out
         return left_out
@@ -98,15 +104,15 @@ class Site:
 
 
 @dataclass(slots=True)
-class Interval:
-    """What has happened since the last optimizer step."""
+class ScriptState:
+    """What rewritten code shares with the node."""
 
     sites: list[Site] = field(default_factory=list)
-    """The sites that have counted."""
-    is_between_epochs: Callable[[], bool] = lambda: False
-    """Returns whether a pass over the training loader has ended, and no other has begun."""
+    """The sites that have counted since the last optimizer step."""
+    driver: CounterDriver | None = None
+    """None until the script has joined."""
 
 
 SITES: dict[str, Site] = {}
 """The sites in all rewritten code, by the key with which that code calls `hooks`."""
-INTERVAL = Interval()
+SCRIPT = ScriptState()

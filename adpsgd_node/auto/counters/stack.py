@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import ast
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.auto.counters import habits
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.core.loop.counter import Wait
+from adpsgd_node.source import habits
+from adpsgd_node.source.flow import trace
 from adpsgd_node.source.formula import as_numbers, formula_of
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.loops import end_value
 from adpsgd_node.source.scope import Exit, Test
-from adpsgd_node.source.syntax import SOURCES, Loop, key_of, last_name, reset, variables
-from adpsgd_node.source.values import Namespace, value_of
+from adpsgd_node.source.syntax import Loop, key_of, last_name, reset, variables
+from adpsgd_node.source.uses import Uses, uses_in
+from adpsgd_node.source.values import Namespace, is_optimizer, value_of
 
+Places = frozenset[tuple[str, int]]
+"""Lines of the script, each with its file."""
 Waits = dict[object, Wait]
 """Tests of a counter, each under a key that is equal for the same test with the same constants."""
 
@@ -49,6 +53,12 @@ class OpenLoop:
         return variables(self.node.target) if is_range else []  # type: ignore[union-attr]
 
     @property
+    def is_inside_step(self) -> bool:
+        """Whether the loop runs over the script's optimizers."""
+        targets = variables(self.node.target) if isinstance(self.node, ast.For) else ()
+        return any(is_optimizer(self.running.value(one)) for one in targets)
+
+    @property
     def is_endless(self) -> bool:
         """Whether nothing but an exit ends the loop, as far as its header shows."""
         site = self.site
@@ -70,7 +80,9 @@ class End:
 class Stack:
     """The script's frames during an optimizer step. Keep it no longer, as a frame keeps its tensors alive."""
 
-    def __init__(self) -> None:
+    def __init__(self, scheduling: Places = frozenset()) -> None:
+        """scheduling: the branches in which the script calls a scheduler, as far as these are known."""
+        self.scheduling = scheduling
         self.frames = running_frames()[::-1]
         """The frames whose source can be read, the outermost first."""
         self.loops = [OpenLoop(node, one) for one in self.frames for node in one.scope.loops_at(one.line)]
@@ -136,22 +148,33 @@ class Stack:
         """
         found: Waits = {}
         for one in self.frames:
-            found |= waits_in(one, site, up_to=one.line if before_step else None)
+            found |= waits_in(one, site, self.scheduling, up_to=one.line if before_step else None)
         return found
 
-    def trains_again(self) -> bool:
-        """Return whether the script may train again after its outermost loop, as a second stage does."""
-        outermost = self.frames.index(self.loops[0].running)
-        callers = [one for one in self.frames[: outermost + 1] if one.scope.file in SOURCES]
-        training = {one.frame.f_code.co_name for one in (*callers, *self.frames[outermost + 1 :])}
-        return any(habits.trains_after(one.scope, one.line, training) for one in callers)
+    def uses(self, counters: Sequence[Site], depth: int | None) -> Uses:
+        """Return what the rate and the loss of a round depend on.
+
+        counters: those that follow the run, the main counter first.
+        depth: the number of loops around the loop over the loader; None if there is no such loop.
+        """
+        own = [loop for site in counters[:1] if (loop := self.own_loop(site))]
+        around = own or [one for one in self.loops[: None if depth is None else depth + 1] if not one.is_inside_step]
+        if not around:
+            return Uses()
+        named = {site.key: (site.variable, site.increment) for site in counters}
+        uses = uses_in(trace(self.frames[self.frames.index(around[-1].running) :], around[-1].node, named), named)
+        self.scheduling = uses.scheduling
+        return uses
 
 
-def waits_in(running: Running, site: Site, *, up_to: int | None = None, by_value: bool = False) -> Waits:
+def waits_in(
+    running: Running, site: Site, scheduling: Places, *, up_to: int | None = None, by_value: bool = False
+) -> Waits:
     """Return the tests of a counter in one function.
 
     A variable stands for the counter if it has the counter's name and about its value.
 
+    scheduling: the branches that call a scheduler.
     up_to: the last line whose tests count.
     by_value: also take a parameter of any name for the counter, if it has about the counter's value.
     """
@@ -164,18 +187,20 @@ def waits_in(running: Running, site: Site, *, up_to: int | None = None, by_value
     for test, variable in uses:
         value = running.number(variable)
         if type(value) is int and abs(value - site.value) <= abs(site.increment):
-            found |= _bound(test, variable, running.variables, value - site.value)
+            schedules = (running.scope.file, test.line) in scheduling
+            found |= _bound(test, variable, running.variables, value - site.value, schedules=schedules)
     return found
 
 
-def _bound(test: Test, variable: str, namespace: Namespace, offset: int) -> Waits:
+def _bound(test: Test, variable: str, namespace: Namespace, offset: int, *, schedules: bool) -> Waits:
     """Return a test with the present values of its other variables; nothing if its period is no whole number."""
     period = 0 if test.modulo is None else as_numbers(value_of(test.modulo.right, namespace))
     if test.modulo is not None and (not isinstance(period, int | float) or abs(period) < 1 or period % 1):
         return {}
     formula = formula_of(test.expression, variable)
     constants = formula.constants(namespace)
-    wait = Wait(formula.function(constants, offset), abs(int(period)), *_effects(test))
+    changes_state, trains, saves = _effects(test)
+    wait = Wait(formula.function(constants, offset), abs(int(period)), changes_state or schedules, trains, saves)
     return {(test, variable, offset, constants): wait}
 
 

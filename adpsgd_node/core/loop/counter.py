@@ -6,9 +6,11 @@ counters *jump* ahead, all by the same number of optimizer steps. A jump stops a
 | the script tests                | the jump stops at                                                                 |
 |---------------------------------|-----------------------------------------------------------------------------------|
 | `n % k == r`                    | the latest such value, as an earlier evaluation or checkpoint would be superseded |
-| the same, to change its state   | each such value, as for `lr *= 0.5`                                               |
+| the same, to change its state   | each such value, as for `stage += 1`                                              |
 | `n == k` or `n in ...`          | each such value                                                                   |
 | the end of its loop             | the last value                                                                    |
+
+A jump also stops where a variable that reaches the rate or the loss would miss something; see `carry.py`.
 
 A period of a few steps is different: a GAN that trains its generator in every fifth step needs that proportion among
 the node's own steps. So jumps are multiples of such a period.
@@ -19,9 +21,12 @@ counters also jump back, and take a value again, unless the script waits for tha
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+from adpsgd_node.core.loop.carry import MAX_TESTED, Carry, Effect, tested
 
 SHORT_PERIOD = 10
 """A period of fewer optimizer steps keeps its proportion among the node's own steps."""
@@ -29,8 +34,6 @@ MAX_STRIDE = 64
 """Largest number of steps of which jumps are multiples. A counter lags behind the run by up to so many steps."""
 MAX_VISITS = 1000
 """Most values of one period at which a jump stops. Beyond that, it stops only at the latest one."""
-MAX_TESTED = 1 << 22
-"""Most values at either end of a jump that are tested for `n == k`, which takes about a second."""
 FAR = 1 << 48
 """More steps than any loop has."""
 
@@ -75,6 +78,7 @@ class Course:
     last: int | None = None
     """The last value before the loop ends; None if the counter does not end a loop."""
     waits: Sequence[Wait] = ()
+    carries: Sequence[Carry] = ()
 
     @property
     def growth(self) -> int:
@@ -84,6 +88,12 @@ class Course:
     def values(self, steps: int) -> range:
         """Return the values from the next one up to the one on which a jump by `steps` lands, both included."""
         return range(self.value, self.value + (steps * self.per_step + 1) * self.increment, self.increment)
+
+    def runs(self, carry: Carry, steps: int) -> bool:
+        """Return whether a statement runs in the step on which a jump by `steps` lands."""
+        growth = self.increment * self.per_step
+        first = self.value + steps * growth
+        return any(map(carry.runs, range(first, first + growth, self.increment)))
 
     def steps_to(self, value: int) -> int:
         """Return the longest jump that does not pass `value`."""
@@ -100,6 +110,8 @@ class Jump:
     """The number of steps of which jumps are multiples."""
     missed: Wait | None = None
     """A test whose branch changes the script's state, but has too many values on the way to visit them all."""
+    stopped_by: Carry | None = None
+    """The statement for whose sake the jump is shorter."""
 
 
 def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: int = 0) -> Jump:
@@ -117,7 +129,9 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: i
             stride = math.lcm(stride, period)
         else:
             waits.append((course, wait))
-    if stride <= min(back, -behind) and not any(_forbids_repeat(wait, course, stride) for course, wait in waits):
+    carries = [(carry, functools.partial(course.runs, carry)) for course in courses for carry in course.carries]
+    may_repeat = stride <= min(back, -behind) and all(carry.may_repeat(runs, stride) for carry, runs in carries)
+    if may_repeat and not any(_forbids_repeat(wait, course, stride) for course, wait in waits):
         return Jump(-stride, stride)
     goal = min([max(0, behind), *(course.steps_to(course.last) for course in courses if course.last is not None)])
     steps = max(0, min(goal, most))
@@ -131,7 +145,14 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: i
             awaited = _latest(wait, course.values(goal), course.per_step)
             missed = wait if wait.changes_state else missed
         steps = steps if awaited is None else min(steps, course.steps_to(awaited))
-    return Jump(steps - steps % stride, stride, missed)
+    stopped_by, in_order = None, any(carry.effect is Effect.REPEATS and runs(0) for carry, runs in carries)
+    # The latest stretch of a statement depends on where the others stop the jump.
+    for carry, runs in sorted(carries, key=lambda each: each[0].effect is Effect.SETS):
+        if steps and (stop := carry.first_stop(runs, steps, in_order=in_order)) < steps:
+            steps, stopped_by = stop, carry
+    # Between changes that are less than a stride apart, the counters could never jump.
+    is_exact = stopped_by is not None and stopped_by.effect is not Effect.SETS and not any(w.trains for _, w in tests)
+    return Jump(steps if is_exact else steps - steps % stride, stride, missed, stopped_by)
 
 
 def _forbids_repeat(wait: Wait, course: Course, steps: int) -> bool:
@@ -144,8 +165,7 @@ def _forbids_repeat(wait: Wait, course: Course, steps: int) -> bool:
 
 def _first(wait: Wait, values: range) -> int | None:
     """Return the first of these values that the script waits for; None if there is none."""
-    parts = (values[:MAX_TESTED], values[MAX_TESTED:][-MAX_TESTED:])
-    return next((value for part in parts for value in filter(wait.holds, part)), None)
+    return next(filter(wait.holds, tested(values)), None)
 
 
 def _latest(wait: Wait, values: range, per_step: int) -> int | None:

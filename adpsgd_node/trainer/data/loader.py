@@ -343,7 +343,8 @@ class Batches:
                 return batch
             loop.passes.exhaust(drawing.this)
         self._batches = iter(())  # ends the workers
-        loop.on_pass_end()
+        if loop.listener is not None:
+            loop.listener.pass_ended()
         raise StopIteration
 
     def __del__(self) -> None:

@@ -11,8 +11,8 @@ script over its loader, or between two passes. A script goes through an epoch th
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -27,6 +27,7 @@ from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.reference import span_of
+from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.search import instances_where
 from adpsgd_node.trainer.training import Restored, Training
@@ -51,12 +52,6 @@ This applies to a scheduler that the script has not called within a pass so far.
 """
 
 
-class Warn(Protocol):
-    """Shows a warning, unless it was shown before; see `StepCheck.warn`."""
-
-    def __call__(self, message: str, *, options: Sequence[str] = ()) -> None: ...
-
-
 class Rates:
     """The schedulers and learning rates of one script's optimizers."""
 
@@ -66,7 +61,7 @@ class Rates:
         restored: Restored,
         steps: Steps,
         run: Callable[[], Run],
-        warn: Warn,
+        check: StepCheck,
         plateau: Channel,
         nodes: Callable[[], int],
     ) -> None:
@@ -77,14 +72,11 @@ class Rates:
         nodes: returns the number of nodes that train.
         """
         self.by_progress = False
-        """Whether the script's loop or scheduler shows the run's step, so that rates set by hand cause no warning."""
+        """Whether the script has named a scheduler of another class, so that rates set by hand cause no warning."""
         self.hand_set = HandSetRate()
-        self.knows_counter: Callable[[], bool] = lambda: False
-        """Asked when a rate is set by hand; returns whether `--auto` knows from which counter, and sees to it."""
-        self.loop_target = 0
-        """The length of the script's loop in samples, if `--auto` has found it; else 0."""
         self._optimizers, self._named = training.optimizers, training.schedulers
-        self._restored, self._steps, self._run, self._warn = restored, steps, run, warn
+        self._restored, self._steps, self._run, self._warn = restored, steps, run, check.warn
+        self._check = check
         self._calls: dict[Follower, SchedulerCalls] = {}
         """The follower of each scheduler that is followed by its calls, with the record of those calls."""
         self._others: list[Any] = []
@@ -212,9 +204,11 @@ class Rates:
 
     def _check_by_hand(self) -> None:
         """Warn if the script has changed a rate by its own count of steps."""
-        if (optimizer := self._by_own_steps()) is None or self.knows_counter():
+        if (optimizer := self._by_own_steps()) is None or self._check.driver.explains_rate():
             return
-        if is_unchanged():
+        if self._check.driver.has_counter:
+            advice = "compute the rate in the loop, from the counter that shows the run's step"
+        elif is_unchanged():
             advice = "compute the rate from a counter of steps, and name that counter with --counter NAME"
         else:
             advice = "compute the rate from `for step in node.steps(N)` or from node.progress.fraction"
@@ -255,7 +249,7 @@ class Rates:
         if not run.target or any(calls.within_passes and not calls.measured for _, calls in followed):
             return
         self._length_is_checked = True
-        if len(followed) != 1 or self._steps.passes.origin or run.target == self.loop_target:
+        if len(followed) != 1 or self._steps.passes.origin or run.target == self._check.driver.inferred_target:
             return
         (follower, calls), epochs = followed[0], self._steps.passes.epochs_at(run.target)
         planned, where = schedule.planned_steps(follower.scheduler), calls.where(run)

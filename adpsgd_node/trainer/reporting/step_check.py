@@ -27,6 +27,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_epoch
 from adpsgd_node.source.loops import Limit, limit_of_steps
 from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
 from adpsgd_node.trainer.reporting.warning import inform, warn
 from adpsgd_node.wire.script_warning import ScriptWarning
@@ -50,21 +51,13 @@ SKIP_LINES = (
 class StepCheck:
     """Checks the steps and passes of one script's loop."""
 
-    def __init__(self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int]) -> None:
+    def __init__(self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int], driver: LoopDriver) -> None:
         """Check the loop whose steps `steps` counts.
 
         run: returns how far the run is.
         nodes: returns the number of nodes that train.
         """
-        self.asks_to_stop = False
-        """Whether the script has asked `should_stop`, and so ends with the run."""
-        self.by_framework = False
-        """Whether a framework runs the loop with our callback, which keeps it from the habits that are checked here."""
-        self.knows_counter = False
-        """Whether `--auto` sees to the counter that ends the loop: that counter follows the run, or a warning names it.
-        """
-        self.has_rounds_left: Callable[[], bool] = lambda: False
-        """Returns whether `--auto` knows that the script's outermost loop has not had all its rounds."""
+        self.driver = driver
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
@@ -108,7 +101,7 @@ class StepCheck:
             self.warn(message)
         elif batches:
             self._other_data = None
-        if this is not None and not this.stepped and not self.by_framework and self._steps.skipping(self._run()):
+        if this is not None and not this.stepped and not self.driver.by_framework and self._steps.skipping(self._run()):
             self._check_skipped(this, pause_s)
 
     def after_step(self, batches: list[Batch] | None) -> None:
@@ -124,7 +117,8 @@ class StepCheck:
         if batches is not None:
             self._stray_steps = 0
             beyond = beyond and self._steps.no_op and passes.epoch > passes.epochs_at(run.target)
-            if beyond and not self.asks_to_stop:
+            # A counter that follows the run needs a few no-op steps to reach the end of its loop.
+            if beyond and not (self.driver.asks_to_stop or (self.driver.has_counter and passes.shape is None)):
                 self._warn_of_steps_after_end(run, "change nothing")
             elif not run.ended:
                 self._check_own_limit(run)
@@ -145,14 +139,14 @@ class StepCheck:
         The source is read only once, after the first such pass.
         """
         shape = this.shape
-        if self._has_read_epoch or self.by_framework or shape is None or this is not self._passes.current:
+        if self._has_read_epoch or self.driver.by_framework or shape is None or this is not self._passes.current:
             return
         if this.no_op or this.taken >= shape.length or self._nodes() < 2:
             return
         self._has_read_epoch = True
         length = EpochLength(data=this.form.data, numbers=(shape.length, length_of(this.form.data) or shape.size))
         short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
-        if found := epoch_by_length(length):
+        if not self.driver.has_counter and (found := epoch_by_length(length)):
             self.warn(
                 f"the script takes len(loader) batches as an epoch ({found}), but {short}, so "
                 "the run ends before the script's last epochs. Write `for batch in loader:`, or with ignite "
@@ -168,7 +162,7 @@ class StepCheck:
         """Check the end of the script's loop. Raises `ConfigError` if it has ended among the epochs that it skips."""
         run, this = self._run(), self._passes.current
         # `knows_counter` stays True while the script only skips epochs, so it must not excuse an end among them.
-        if this is None or this.shape is None or run.ended or self._steps.least:
+        if this is None or this.shape is None or run.ended or self.driver.has_counter:
             return
         # A late node's first steps in an epoch that it trains may change nothing, too, and so show the same model.
         if this.no_op or (self._steps.no_op and not self._steps.made):
@@ -187,7 +181,10 @@ class StepCheck:
                     f"run stays open. If the script has only {this.epoch + 1} epochs, give it more; if it has stopped "
                     "early, put that check under `if not adpsgd_node.epoch_is_skipped():`"
                 )
-        elif not (this.exhausted or run.target or self.asks_to_stop or self.knows_counter) and self._nodes() > 1:
+        elif (
+            not (this.exhausted or run.target or self.driver.asks_to_stop or self.driver.knows_counter())
+            and self._nodes() > 1
+        ):
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
                 "each node has made up to N steps: give all nodes --steps N, so that they make N steps together"
@@ -201,7 +198,7 @@ class StepCheck:
         shape = this.shape
         assert shape is not None, "a stream has no epochs to skip"
         beyond = run.progress - (this.epoch + 1) * shape.size
-        if beyond >= shape.size or self.epoch_before_restart > this.epoch or self.has_rounds_left():
+        if beyond >= shape.size or self.epoch_before_restart > this.epoch or self.driver.has_rounds_left():
             return True
         # Nodes hear of each other with a delay, so their last passes train a little beyond the end of the last epoch.
         return not self._steps.made and beyond > max(OVERSHOOT * shape.size, OVERSHOOT_BATCHES * shape.batch)
@@ -227,11 +224,11 @@ class StepCheck:
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""
         steps, this = self._steps, self._passes.current
-        if self.asks_to_stop or self.by_framework or this is None or this.no_op or steps.detached:
+        if self.driver.asks_to_stop or self.driver.by_framework or this is None or this.no_op or steps.detached:
             return
         if not self._has_read_limit and this.counted >= COUNTER_STEPS * self._passes.step_batches:
             self._has_read_limit, self._limit = True, limit_of_steps(steps.tried)
-        if (limit := self._limit) is None or self._nodes() < 2 or self.knows_counter:
+        if (limit := self._limit) is None or self._nodes() < 2 or self.driver.knows_counter():
             return
         self._limit, samples = None, steps.samples_at(limit.number)
         if this.shape is not None and limit.number == this.shape.length:

@@ -25,7 +25,7 @@ def test_a_loop_that_stops_early_before_its_first_real_step_is_refused(counted: 
     source = """
         for epoch in range(9):
             batches = iter(loader)
-            for batch in batches: train()
+            while next(batches, None) is not None: train()
             if epoch == 2: break
         """
     with pytest.raises(ConfigError, match="has ended its loop in epoch 2"):

@@ -44,7 +44,111 @@ def test_the_node_stays_if_the_loop_runs_to_its_end_before_a_typed_target(counte
 
 
 def test_a_script_that_leaves_its_loop_at_a_signal_can_still_save(counted: CountedScript, monkeypatch) -> None:
-    monkeypatch.setattr(counted, "_note", lambda _: setattr(counted.script.header, "leaving", 1))
+    monkeypatch.setattr(counted, "note", lambda _: setattr(counted.script.header, "leaving", 1))
     source = "for epoch in range(9):\n    for batch in loader: train()\n    note('SIGTERM')\n    break\nsaved = True"
     assert counted.run(source, samples=10, others=0)["saved"]
     assert not counted.finished
+
+
+def test_a_loop_that_is_left_by_return_finishes_the_node(counted: CountedScript) -> None:
+    source = """
+        def fit():
+            for epoch in range(9):
+                for batch in loader: train()
+                if epoch == 2: return note("tested")
+        fit()
+        note("saved")
+        """
+    counted.run(source, samples=10, others=0)
+    assert counted.noted_after_finish == ["tested", "saved"]
+
+
+LEARNER = "class Learner:\n    def fit(self, count):\n        for n in range(count): train()\nmodel = Learner()\n"
+STAGES = {
+    "a method": "model.fit(20)\nmodel.fit(60)",
+    "an alias": "again = model.fit\nmodel.fit(20)\nagain(60)",
+    "one statement": "results = model.fit(20), model.fit(60)",
+    "a later object": "model.fit(20)\nother = Learner()\nother.fit(60)",
+    "a later function": "model.fit(20)\ndef finish(): model.fit(60)\nfinish()",
+    "a loop": "for count in (20, 60): model.fit(count)",
+    "the optimizer's own step": "sgd = optimizer\nmodel.fit(20)\nfor n in range(60):\n    backward()\n    sgd.step()",
+}
+
+
+@pytest.mark.parametrize("source", STAGES.values(), ids=STAGES)
+def test_a_second_stage_is_trained_whatever_its_names(counted: CountedScript, source: str) -> None:
+    counted.run(LEARNER + source, others=0)
+    assert (counted.script.header.step, counted.warnings) == (80, [])
+
+
+@pytest.mark.parametrize("samples", [0, 10])
+def test_a_stage_that_the_source_does_not_show_gets_a_warning(counted: CountedScript, samples: int) -> None:
+    body = "for batch in loader: train()" if samples else "train()"
+    counted.run(f"def fit():\n    for n in range(9):\n        {body}\nfit()\neval('fit()')", samples=samples, others=0)
+    (warning,) = counted.warnings
+    assert "the run's model lacks these steps" in warning
+
+
+def test_setting_the_mode_of_a_model_is_no_further_stage(counted: CountedScript) -> None:
+    source = "import torch\nstep, x = train, torch.nn.ReLU()\ndef train():\n    for n in range(20): step()\n"
+    counted.run(source + "train()\nx.train()", others=0)
+    assert counted.target == 20
+
+
+WRAPPERS = {
+    "a generator": "def wrapped(data):\n    for batch in data: yield batch\n",
+    "yield from": "def wrapped(data):\n    yield from (batch for batch in data)\n",
+    "an iterator": "class wrapped:\n    def __init__(self, data): self.rest = iter(data)\n"
+    "    def __iter__(self): return self\n    def __next__(self): return next(self.rest)\n",
+}
+
+
+@pytest.mark.parametrize("wrapper", WRAPPERS.values(), ids=WRAPPERS)
+def test_a_wrapper_around_the_loader_does_not_hide_the_epochs(counted: CountedScript, wrapper: str) -> None:
+    loop = "for epoch in range(3):\n    for batch in wrapped(loader): train()\n    note(script.header.script_target)"
+    counted.run(wrapper + loop, samples=10, others=0)
+    assert counted.noted == [30, 30, 30]
+
+
+def test_a_wrapper_that_makes_several_passes_gives_no_target(counted: CountedScript) -> None:
+    wrapper = "def twice():\n    for _ in 'ab': yield from loader\n"
+    counted.run(wrapper + "for epoch in range(1):\n    for batch in twice(): train()", samples=10, others=0)
+    assert (counted.steps, counted.target) == (20, 0)
+
+
+@pytest.mark.parametrize("before", [0, 50])
+def test_next_has_a_batch_for_each_number_below_the_length_of_the_loader(counted: CountedScript, before: int) -> None:
+    source = """
+        for epoch in range(4):
+            batches = iter(loader)
+            for index in range(len(loader)):
+                next(batches)
+                train()
+            note(index)
+        """
+    counted.run(source, samples=20, before=before)
+    assert (counted.noted, counted.noted_after_finish, counted.target) == ([19] * 4, [19], 80)
+    assert counted.steps == pytest.approx((80 - before) / 2, abs=2)
+
+
+LIBRARIES = {
+    "for": "for done in range(1, count + 1):\n{}",
+    "while": "while done < count:\n{}\n        done += 1",
+    "flag": "while True:\n{}\n        stop = done + 1 >= count\n        if stop: break\n        done += 1",
+}
+TIME_LIMIT = """
+        stepped_at = -1
+        for index, batch in enumerate(loader):
+            if index - stepped_at >= 1:
+                train()
+                stepped_at = index
+                if out_of_time: break"""
+
+
+@pytest.mark.parametrize("target", [0, 120])
+@pytest.mark.parametrize("loop", LIBRARIES.values(), ids=LIBRARIES)
+def test_the_loop_of_a_library_gets_its_epochs_shown_and_no_other_advice(counted, tmp_path, loop, target) -> None:
+    (path := tmp_path / "site-packages" / "engine.py").parent.mkdir()
+    path.write_text("def fit(loader, train, count, done=0, out_of_time=False):\n    " + loop.format(TIME_LIMIT))
+    counted.run(f"import runpy\nrunpy.run_path({str(path)!r})['fit'](loader, train, 3)", samples=40, target=target)
+    assert [one.split()[-2:] for one in counted.warnings] == [["--epochs", "3"]] * (not target)

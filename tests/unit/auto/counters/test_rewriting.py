@@ -35,7 +35,7 @@ def count(x, limit: int):
 @pytest.fixture(autouse=True)
 def forget_sites():
     yield
-    for table in (site.SITES, site.INTERVAL.sites, rewriting.SOURCES):
+    for table in (site.SITES, site.SCRIPT.sites, rewriting.SOURCES):
         table.clear()
 
 
@@ -133,7 +133,7 @@ def test_torch_compile_builds_one_graph_and_counts_nothing(load) -> None:
     )
     assert [compiled(torch.zeros(()), 3).item() for _ in range(3)] == [4, 4, 4]
     assert len(graphs) == 1
-    assert not site.INTERVAL.sites
+    assert not site.SCRIPT.sites
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -1,0 +1,42 @@
+"""Drive the loop of a Trainer of Transformers or Lightning, whose callback states its start and its length."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from adpsgd_node.trainer.drivers.driver import LoopDriver
+
+if TYPE_CHECKING:
+    from adpsgd_node.trainer.loop import Loop
+
+
+class TrainerDriver(LoopDriver):
+    """Takes a framework's word for where the training begins and ends."""
+
+    by_framework = True
+
+    def __init__(self, loop: Loop, epoch: int) -> None:
+        """epoch: the epoch at which the Trainer begins."""
+        super().__init__(loop)
+        self.epoch = epoch
+        self._length: Callable[[], int] | None = None
+
+    def first_epoch(self, size: int, shown: int, *, jumps: bool) -> tuple[int, bool]:
+        del size, shown, jumps
+        return self.epoch, bool(self.loop.rates.resumed_at() or self.loop.restored.by_script)
+
+    def set_length(self, samples: Callable[[], int]) -> None:
+        """Make the length of the Trainer's training the run's target, unless an option gives a target.
+
+        samples: returns that length, which changes if the reference batch becomes known later.
+        """
+        count, self.target_is_open = self.loop.host.target_steps, True
+        self._length = self.loop.in_samples(count, reference=True) if count else samples
+        self.update_target()
+
+    def update_target(self) -> None:
+        if self._length is None:
+            super().update_target()
+        else:
+            self._set_target(self._length())
