@@ -22,7 +22,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.recent import RecentDict
 
 if TYPE_CHECKING:
-    from adpsgd_node.trainer.data.run_position import Cursor, Selection, SharedRunPosition
+    from adpsgd_node.trainer.data.stream_position import Cursor, Selection, SharedStreamPosition
     from adpsgd_node.trainer.loop import Loop
     from adpsgd_node.trainer.node import Node
 
@@ -64,7 +64,7 @@ class Readers:
         """Its attribute `reads` is true during a read: a reader may take its batches from another of the same name."""
         self._node: Node | None = None
         self._loop: Loop
-        self._position: SharedRunPosition
+        self._position: SharedStreamPosition
         self._finish: Callable[[], object]
         self._random: dict[str, Any] = {}
         """The states of the global generators during a read."""
@@ -106,7 +106,7 @@ class Readers:
             )
         with seeded(seed_of(node.run_id, "batches")):
             self._random = random_states(gpus=False)
-        self._node, self._loop, self._position, self._finish = node, loop, loop.run_position(), finish
+        self._node, self._loop, self._position, self._finish = node, loop, loop.stream_position(), finish
 
     @property
     def steps(self) -> int:
@@ -205,7 +205,7 @@ class Readers:
 
     def _follow_steps(self, this: _Pass) -> None:
         """Note a read in the current step. The reads of a whole step show how far the run has read."""
-        from adpsgd_node.trainer.data.run_position import MAX_SKIP_S
+        from adpsgd_node.trainer.data.stream_position import MAX_SKIP_S
 
         if self.steps != self._step:
             if self._skip_to < 0 and self._reads and self._step:

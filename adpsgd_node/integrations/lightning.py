@@ -29,6 +29,7 @@ from adpsgd_node.integrations.lightning_division import DividedFit, divide_fit
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.integrations.own_folder import own_folder
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
@@ -290,7 +291,7 @@ class RunEnding:
             self._own_best = OwnBestWarning(loop_of(node), f"ModelCheckpoint(monitor={metrics[0]!r})", _ADVICE)
         self._stoppers = callbacks_of(trainer, "EarlyStopping")
         for stopper in self._stoppers:
-            override(stopper, **{name: self._voting(stopper, name) for name in _EVENTS})
+            override(stopper, Patch.EARLY_STOPPING, **{name: self._voting(stopper, name) for name in _EVENTS})
 
     def evaluated(self, trainer: Any) -> None:
         """Save the model if the monitored metric is this node's best so far."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from adpsgd_node.integrations.divided import Accumulation, StepLimit
 from adpsgd_node.integrations.lightning_package import callbacks_of
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.weighted_backward import backward_weight
@@ -25,7 +26,7 @@ class DividedFit:
         self._limit = StepLimit(loop, trainer.global_step)
         self._begins_step, self._was_divided = True, False
         self._weight = 1.0
-        override(self._optimization, run=self._run)
+        override(self._optimization, Patch.DIVIDING_TRAINER, run=self._run)
         loop.division.offer(trainer.accumulate_grad_batches, any_part=True)
 
     def close(self) -> None:

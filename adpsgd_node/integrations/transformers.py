@@ -378,7 +378,7 @@ class EarlyStop:
             else:
                 vars(this_control)[_FIELD] = stop
 
-        override(control, **{_FIELD: property(read_stop, set_stop)})
+        override(control, Patch.EARLY_STOPPING, **{_FIELD: property(read_stop, set_stop)})
 
     @property
     def evaluating(self) -> bool:

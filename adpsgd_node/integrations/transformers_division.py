@@ -15,6 +15,7 @@ from typing import Any
 from transformers.trainer import Trainer
 
 from adpsgd_node.integrations.divided import Accumulation, StepLimit
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.weighted_backward import backward_weight
@@ -45,11 +46,17 @@ class DividedTrainer:
         """Whether the last step was not counted, so that callbacks have seen the present `global_step` already."""
         override(
             trainer,
+            Patch.DIVIDING_TRAINER,
             _run_epoch=self._run_epoch,
             get_batch_samples=self._get_batch_samples,
             training_step=self._training_step,
         )
-        override(trainer.callback_handler, on_step_begin=self._on_step_begin, on_step_end=self._on_step_end)
+        override(
+            trainer.callback_handler,
+            Patch.DIVIDING_TRAINER,
+            on_step_begin=self._on_step_begin,
+            on_step_end=self._on_step_end,
+        )
         self._division.offer(self._whole, any_part=True)
 
     def close(self) -> None:

@@ -35,9 +35,9 @@ from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
-from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
+from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
@@ -156,7 +156,7 @@ class Loop:
 
         `_pause_s`: the latest time between two training passes, which is about what skipping an epoch takes.
         """
-        self._position: SharedRunPosition | None = None
+        self._position: SharedStreamPosition | None = None
         """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
         self._first_batches: ChosenBatches | None = None
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
@@ -247,12 +247,12 @@ class Loop:
                 "call only adpsgd_node.join(..., batch_size=...), without node.loader, a callback or --auto, and give "
                 "each rank of each node its own part of the stream"
             )
-        return Shard(stream, self.run_position(), batch_size)
+        return Shard(stream, self.stream_position(), batch_size)
 
-    def run_position(self) -> SharedRunPosition:
+    def stream_position(self) -> SharedStreamPosition:
         """Return what tells the readers of streams, and that of `--batches`, which rows are this node's."""
         host = self.host
-        self._position = self._position or SharedRunPosition(
+        self._position = self._position or SharedStreamPosition(
             host.source.place,
             host.source.position,
             lambda: host.header.stopping if host.stops_alone else self.run().ended,

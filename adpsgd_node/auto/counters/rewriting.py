@@ -17,7 +17,7 @@
 function, and precedes each `return` in it. `early_stopping` rewrites what counts the epochs without an improvement.
 
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
-`.pyc` file. TorchScript and Triton compile the source, which is unchanged; numba is given the original bytecode.
+`.pyc` file. `auto/original_code.py` hides the rewriting from libraries that read bytecode.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ import sysconfig
 from collections.abc import Iterator
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType
+from types import CodeType
 from typing import Any
 
 from adpsgd_node.auto import batches
@@ -58,6 +58,7 @@ from adpsgd_node.source.syntax import (
     variables,
     walk,
 )
+from adpsgd_node.system.patches import Patch
 
 _HOOKS = "__counters__"
 _FRAMEWORKS = frozenset(
@@ -76,15 +77,13 @@ def rewrite_imports() -> None:
     options = auto_options()
     named = {option.rpartition(":")[0] for option in (*options.counter, *options.batches)}
 
-    @functools.wraps(get_code)
+    @Patch.REWRITING.over(SourceFileLoader, "get_code")
     def rewritten_code(loader: SourceFileLoader, module: str) -> CodeType | None:
         if module in named or _is_own(module, loader.path):
             with contextlib.suppress(OSError, SyntaxError, ValueError):  # Python's own attempt reports them
                 if (code := rewritten(loader.get_data(loader.path), loader.path, module)) is not None:
                     return code
         return get_code(loader, module)
-
-    SourceFileLoader.get_code = rewritten_code  # type: ignore[method-assign, assignment]
 
 
 def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
@@ -98,8 +97,8 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         tree, counters = parse(source, path), auto_options().counter
         shares = batches.rewrite(tree, module)
         rewriter = _Rewriter(tree, path, module, counters)
+        SOURCES[path] = source
         if NO_COUNTER not in counters:
-            SOURCES[path] = source
             rewriter.visit(tree)
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)
@@ -308,25 +307,3 @@ def _may_wait(node: ast.AST) -> bool:
         case ast.Compare(left, [ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()], [right]):
             return all(type(one.value) is int for one in (left, right) if isinstance(one, ast.Constant))
     return False
-
-
-def hide_from_numba(bytecode: ModuleType) -> None:
-    """Make numba compile the original code of rewritten functions. `bytecode` is the module `numba.core.bytecode`."""
-    get_code_object = bytecode.get_code_object
-
-    def original_code(function: object) -> CodeType | None:
-        code: CodeType | None = get_code_object(function)
-        if code is None or code.co_filename not in SOURCES:
-            return code
-        return _original_codes(code.co_filename).get((code.co_qualname, code.co_firstlineno), code)
-
-    bytecode.get_code_object = original_code  # type: ignore[attr-defined]
-
-
-@functools.cache
-def _original_codes(path: str) -> dict[tuple[str, int], CodeType]:
-    """Return the code of each function with `def` in a file that is not rewritten, by its name and first line."""
-    codes = [compile(parse(SOURCES[path], path), path, "exec", dont_inherit=True)]
-    for code in codes:
-        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
-    return {(code.co_qualname, code.co_firstlineno): code for code in codes if code.co_name.isidentifier()}

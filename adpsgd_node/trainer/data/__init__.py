@@ -10,7 +10,7 @@ order of epoch `p // size`. A *pass* is one iteration of the script over its loa
 - `order` turns positions into indices of the data set. It shuffles by itself, or follows the script's own sampler,
   whose epochs `sampler_epochs` lists.
 - `seeds` gets the seed of that order, which all nodes of a run share.
-- `shard` divides a stream, which has no indices. Every node reads all rows, and `run_position` selects its own.
+- `shard` divides a stream, which has no indices. Every node reads all rows, and `stream_position` selects its own.
 - `chosen_batches` looks after a script that chooses its batches itself.
 - `data_sums` summarizes the data, so that daemons can warn if nodes have different data sets, or the same batches.
 """

@@ -24,6 +24,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, IterData
 
 from adpsgd_node.core.loop.passes import PassForm
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
 from adpsgd_node.trainer.data.seeds import chosen_seed
@@ -98,13 +99,19 @@ def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False) -> Assigned
     elif isinstance(plain.dataset, IterDataPipe):  # the loader configures its pipes, and accepts no wrapper around them
         _warn_of_same("a DataPipe", "use an IterableDataset instead")
     try:
-        override(plain)
+        override(plain, Patch.LOADER)
     except TypeError:
         if lenient:
             return None
         raise ConfigError(f"node.loader() was given a {type(plain).__name__}: pass a torch DataLoader") from None
     assigned = AssignedLoader(plain, loop, plain_type(plain).__iter__)
-    override(plain, __iter__=lambda _: Batches(assigned), assigned_loader=assigned, set_epoch=assigned.epoch_setter())
+    override(
+        plain,
+        Patch.LOADER,
+        __iter__=lambda _: Batches(assigned),
+        assigned_loader=assigned,
+        set_epoch=assigned.epoch_setter(),
+    )
     return assigned
 
 

@@ -1,7 +1,7 @@
 """Split a stream, data that can only be read in order, among the nodes and their DataLoader workers.
 
 Each of the n training nodes takes every n-th row, and slower nodes leave some of theirs to faster ones (see
-`run_position`). A node that joins late or restarts first skips the rows on which the run has already trained. A row is
+`stream_position`). A node that joins late or restarts first skips the rows on which the run has trained. A row is
 one sample, or a whole batch, whose samples `samples_in` counts.
 """
 
@@ -21,7 +21,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.data.run_position import MAX_SKIP_S, Selection, SharedRunPosition
+from adpsgd_node.trainer.data.stream_position import MAX_SKIP_S, Selection, SharedStreamPosition
 from adpsgd_node.trainer.reporting.warning import warn
 
 _WORKERS_CANNOT_END = (
@@ -46,7 +46,7 @@ class Shard(IterableDataset[Any]):
     All other attributes (`set_epoch`, `state_dict`, ...) are those of the stream.
     """
 
-    def __init__(self, stream: Iterable[Any], place: SharedRunPosition, batch_size: int | None = 1) -> None:
+    def __init__(self, stream: Iterable[Any], place: SharedStreamPosition, batch_size: int | None = 1) -> None:
         """Wrap a stream.
 
         place: this node's place in the run, and the run's progress.

@@ -29,6 +29,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.hook import CALLING as CALLING
 from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -172,7 +173,7 @@ class Candidate:
                 return self._on_call()
             return self.own_step(this, *given, **named)
 
-        override(thing, step=not_compiled(step))
+        override(thing, Patch.SCHEDULER, step=not_compiled(step))
         self._kind = type(thing)
 
     def drop(self) -> None:

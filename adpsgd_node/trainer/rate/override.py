@@ -5,18 +5,23 @@ from __future__ import annotations
 import copyreg
 from typing import Any
 
+from adpsgd_node.system.patches import Patch
+
 _MARK = "_adpsgd_plain_type"
 """Attribute in which a subclass made by `override` keeps the original class."""
 
 
-def override(thing: Any, **methods: Any) -> None:
+def override(thing: Any, patch: Patch, /, **methods: Any) -> None:
     """Change the class of `thing` to a new subclass with these methods, as torch's `fully_shard` does.
 
     A second call discards the methods of the first. Copies and pickles of `thing` have the original class.
 
+    patch: the entry that lists the methods which are replaced.
+
     Raises `TypeError` for an object whose class cannot be changed, such as a list.
     """
     plain = plain_type(thing)
+    patch.check(name for name in methods if hasattr(plain, name))
     names = {"__module__": plain.__module__, "__qualname__": plain.__qualname__, "__reduce_ex__": _reduce, _MARK: plain}
     thing.__class__ = type(plain.__name__, (plain,), {**names, **methods})
 

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from adpsgd_node.core.run_state import Plateau
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.rate.schedule import write_rates
 
@@ -71,7 +72,7 @@ class SharedPlateau:
             metric = float(given) if hasattr(given, "__float__") else math.nan
             self._on_call(_Call(metric, lambda: plain_step(*args, **kwargs)))
 
-        override(scheduler, step=step)
+        override(scheduler, Patch.SCHEDULER, step=step)
 
     def before_step(self, *, skipping: bool) -> None:
         """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""

@@ -22,7 +22,7 @@ from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_of, note_last_step
 from adpsgd_node.trainer.rate import schedule
-from adpsgd_node.trainer.rate.foreign import CALLING, ForeignSchedulers, may_be_scheduler
+from adpsgd_node.trainer.rate.foreign import ForeignSchedulers, may_be_scheduler
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
@@ -158,7 +158,7 @@ class Rates:
         for follower, calls in self._calls.items() if first_of_pass or steps.tried == 1 else ():
             if not calls.within_passes:
                 follower.catch_up()
-        if self._foreign.called or CALLING:
+        if self._foreign.called:
             self._follow_foreign()
         # A pass that begins with a no-op step may go on to train, as the first pass of a joining script does.
         self._skipping = (first_of_pass or self._skipping) and steps.skipping(self._run())

@@ -32,6 +32,7 @@ from torch.optim.lr_scheduler import (
 )
 
 from adpsgd_node.core.loop.steps import RunSteps as RunSteps
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
@@ -179,7 +180,9 @@ class Follower:
         self._together: list[Follower] = self._optimizer_fields.setdefault(_TOGETHER, [])
         """Followers whose schedulers multiply the same rates, this one included."""
         self._together[:] = [*(other for other in self._together if other.scheduler is not scheduler), self]
-        override(scheduler, step=lambda _, *given, **named: self.step(*given, **named), adpsgd_follower=self)
+        override(
+            scheduler, Patch.SCHEDULER, step=lambda _, *given, **named: self.step(*given, **named), adpsgd_follower=self
+        )
 
     def step(self, *given: Any, **named: Any) -> None:
         """Handle the script's call of `step()`. A call with arguments chooses its own position, and is passed on."""

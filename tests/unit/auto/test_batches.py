@@ -19,7 +19,7 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.source import frames
-from adpsgd_node.trainer.data import run_position
+from adpsgd_node.trainer.data import stream_position
 from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import Script, scripts
 
@@ -107,7 +107,7 @@ def test_a_late_node_reads_past_the_batches_of_the_runs_steps(run: Run) -> None:
 
 
 def test_a_late_node_reads_forward_for_a_bounded_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_position, "MAX_SKIP_S", -1.0)
+    monkeypatch.setattr(stream_position, "MAX_SKIP_S", -1.0)
     with pytest.warns(RuntimeWarning, match="has trained 1000000000 batches"):
         assert run("reader = Loader()\nfor _ in range(3): step(reader.next_batch())", steps_before=10**9) == [0, 1, 3]
 

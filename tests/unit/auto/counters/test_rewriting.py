@@ -15,6 +15,7 @@ import pytest
 import torch
 
 from adpsgd_node.auto.counters import hooks, rewriting, site
+from adpsgd_node.auto.original_code import patch_numba
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.settings.auto_options import AutoOptions
 
@@ -145,7 +146,7 @@ def test_numba_gets_the_original_bytecode(load) -> None:
     function, original = load(COUNTING).count, {}
     exec(COUNTING, original)
     bytecode = types.SimpleNamespace(get_code_object=lambda function: function.__code__)
-    rewriting.hide_from_numba(bytecode)
+    patch_numba(bytecode, "run")
     assert function.__code__.co_code != original["count"].__code__.co_code
     assert bytecode.get_code_object(function).co_code == original["count"].__code__.co_code
 

@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data import shard
-from adpsgd_node.trainer.data.run_position import SharedRunPosition
 from adpsgd_node.trainer.data.shard import Shard
+from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from support.joined_script import new_header
 
 pytestmark = pytest.mark.extended
@@ -35,8 +35,8 @@ class Run:
         default_factory=lambda: {"a": DataParallelRank(0, 2), "b": DataParallelRank(1, 2)}
     )
 
-    def live(self, name: str) -> SharedRunPosition:
-        return SharedRunPosition(lambda: self.places[name], lambda: self.samples, lambda: self.ended)
+    def live(self, name: str) -> SharedStreamPosition:
+        return SharedStreamPosition(lambda: self.places[name], lambda: self.samples, lambda: self.ended)
 
     def shard(self, name: str, stream: Iterable[Any], batch_size: int = 1) -> Shard:
         return Shard(stream, self.live(name), batch_size)
@@ -125,9 +125,9 @@ def test_nodes_with_different_numbers_of_workers_share_a_plain_stream() -> None:
 
 @pytest.mark.parametrize(("kind", "workers", "parts"), [("plain", 2, 1), ("documented", 2, 2), ("documented", 0, 1)])
 def test_the_daemon_learns_into_how_many_parts_a_stream_divides_itself(kind, workers, parts, monkeypatch) -> None:
-    monkeypatch.setattr("adpsgd_node.trainer.data.run_position.REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("adpsgd_node.trainer.data.stream_position.REPORT_INTERVAL_S", 0.0)
     header = new_header()
-    place = SharedRunPosition(lambda: DataParallelRank(0, 2), lambda: 0, header=header)
+    place = SharedStreamPosition(lambda: DataParallelRank(0, 2), lambda: 0, header=header)
     for _ in DataLoader(Shard(STREAMS[kind][0](), place), num_workers=workers):
         place.update(stepped=True)
     assert header.stream_parts == parts
@@ -233,7 +233,7 @@ def test_a_loop_that_makes_no_step_sees_a_place_that_changes() -> None:
 
 def test_rows_are_assigned_without_reading_the_run_for_each() -> None:
     reads: list[int] = []
-    part = Shard(range(100_000), SharedRunPosition(lambda: DataParallelRank(0, 8), lambda: reads.append(1) or 0))
+    part = Shard(range(100_000), SharedStreamPosition(lambda: DataParallelRank(0, 8), lambda: reads.append(1) or 0))
     assert len(list(part)) == 12_500
     assert len(reads) < 10_000
 
@@ -281,8 +281,8 @@ def test_a_stream_whose_state_is_restored_goes_on_from_there() -> None:
     assert next(iter(part))["row"] == 59
 
 
-def synchronous(run: Run) -> SharedRunPosition:
-    return SharedRunPosition(lambda: None, lambda: 0, lambda: run.ended, synchronous=True)
+def synchronous(run: Run) -> SharedStreamPosition:
+    return SharedStreamPosition(lambda: None, lambda: 0, lambda: run.ended, synchronous=True)
 
 
 def test_with_allreduce_a_pass_ends_after_the_step_in_which_the_nodes_have_agreed_to_stop() -> None:

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.core.assignment.lanes import Gift, LaneReport
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.data import run_position
+from adpsgd_node.trainer.data import stream_position
 from adpsgd_node.trainer.data.loader import Batches
 from support.assigning_daemon import Script
 
@@ -87,7 +87,7 @@ def test_a_batch_that_is_skipped_at_either_end_of_each_epoch_moves_the_schedule(
 def test_rows_that_are_given_away_or_taken_change_their_node_in_each_new_loader(
     script: Script, workers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(run_position, "REPORT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(stream_position, "REPORT_INTERVAL_S", 0.0)
     node, gift = script.join(place=DataParallelRank(0, 2)), Gift(400 + 100, 400 + 200, 1, 0, kept=8)
     script.header.peer_lane.write(LaneReport(1, 2, gifts=(gift,)))
     for _ in range(2):

@@ -111,7 +111,7 @@ def test_a_wrapper_that_steps_the_optimizer_in_every_third_call_is_no_scheduler(
 def test_either_a_scheduler_or_the_counter_in_it_follows_the_run(script, monkeypatch, named, calls, counted):
     values = []
     monkeypatch.setattr(hooks, "schedulers", CALLING)
-    monkeypatch.setitem(SITES, "key", SimpleNamespace(named=named, ask=None, retired=False, count=values.append))
+    monkeypatch.setitem(SITES, "key", SimpleNamespace(named=named, follows=False, retired=False, count=values.append))
     train(script, thing := Holder(script, lambda group, call: (decay(group, call), hooks.jumps("key", call))))
     assert (thing.calls, len(values)) == (calls, counted)
 

@@ -13,6 +13,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import DataLoader
 
+from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.rate.schedule import RunSteps, follow
 
@@ -38,7 +39,7 @@ class Named:
 @pytest.mark.parametrize("copied", [pickled, pickled_as_of_old, copy.deepcopy, copy.copy])
 def test_copies_are_of_the_plain_class(copied: Callable[[Any], Any]) -> None:
     thing = Named("a")
-    override(thing, greet=lambda self: "hello")
+    override(thing, Patch.LOADER, greet=lambda self: "hello")
     again = copied(thing)
     assert type(again) is Named
     assert again.name == "a"
@@ -59,14 +60,14 @@ def test_a_loader_that_is_watched_can_be_copied() -> None:
         yield from ()
 
     loader = DataLoader([1, 2, 3])  # type: ignore[arg-type]
-    override(loader, __iter__=iterate)
+    override(loader, Patch.LOADER, __iter__=iterate)
     assert list(loader) == []
     assert [int(row) for row in pickled(loader)] == [1, 2, 3]
 
 
 def test_the_plain_class_can_be_given_back() -> None:
     thing = Named("a")
-    override(thing, greet=lambda self: "hello")
+    override(thing, Patch.LOADER, greet=lambda self: "hello")
     assert isinstance(thing, Named)
     assert type(thing) is not Named is plain_type(thing)
     for _ in range(2):

@@ -1,7 +1,7 @@
 """Tell readers of streams which rows are this node's, also in the worker processes of a DataLoader.
 
 `core/assignment/lanes.py` explains lanes, gifts and positions. The process that joined the run keeps this node's place
-and gifts in shared memory (`SharedRunPosition`). Each reader notes there how far it has come (`Cursor`), and asks a
+and gifts in shared memory (`SharedStreamPosition`). Each reader notes there how far it has come (`Cursor`), and asks a
 `Selection` about each row of a pass.
 """
 
@@ -21,7 +21,7 @@ from adpsgd_node.model_buffer.header import DataParallelRank, Header
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
 
 POLL_INTERVAL_S = 0.01
-"""Longest time between two updates of `SharedRunPosition` while the process that joined the run reads rows. Each step
+"""Longest time between updates of `SharedStreamPosition` while the process that joined the run reads rows. Each step
 updates it, too."""
 REPORT_INTERVAL_S = 0.1
 """Least time between two reports to the daemon."""
@@ -31,11 +31,11 @@ MAX_WORKERS = 1024
 """Number of a loader's workers that have an entry of their own in a `Cursor`; further workers share entries."""
 
 _Read = tuple[Callable[[], DataParallelRank | None], Callable[[], int], Callable[[], bool]]
-"""The three functions given to `SharedRunPosition`."""
+"""The three functions given to `SharedStreamPosition`."""
 
 
-class RunPosition(NamedTuple):
-    """The values in a `SharedRunPosition`."""
+class StreamPosition(NamedTuple):
+    """The values in a `SharedStreamPosition`."""
 
     turn: int
     """Index of this node among those that train."""
@@ -53,10 +53,10 @@ class RunPosition(NamedTuple):
     """Grows whenever `turn`, `nodes` or this node's gifts have changed."""
 
 
-_WORDS = len(RunPosition._fields)
+_WORDS = len(StreamPosition._fields)
 
 
-class SharedRunPosition:
+class SharedStreamPosition:
     """This node's place among those that train, its gifts, and the run's progress, in memory shared with workers."""
 
     def __init__(
@@ -115,11 +115,11 @@ class SharedRunPosition:
                 self._report_at = now + REPORT_INTERVAL_S
                 self._report(self._header, place, now)
 
-    def get(self) -> RunPosition:
+    def get(self) -> StreamPosition:
         """Return the present values; in the process that joined, update them first if no step has done so lately."""
         if self._read is not None and time.monotonic() >= self._inspect:  # no step has updated it
             self.update()
-        return RunPosition(*self._words)
+        return StreamPosition(*self._words)
 
     def gifts(self) -> LaneReport:
         """Return this node's gifts, with the place for which they hold."""
@@ -220,7 +220,7 @@ class Cursor:
         """Note that the stream is at the right position by itself."""
         self._entries[:, _BEGUN] = 1
 
-    def begin(self, place: SharedRunPosition, worker: int = 0, round_rows: int = 1, parts: int = 1) -> Selection:
+    def begin(self, place: SharedStreamPosition, worker: int = 0, round_rows: int = 1, parts: int = 1) -> Selection:
         """Begin a worker's pass over the stream."""
         entry = self._entries[worker % MAX_WORKERS]
         entry[_ROUND], entry[_PARTS] = round_rows, parts
@@ -234,7 +234,7 @@ class Cursor:
 class Selection:
     """Selects this node's rows in one pass of one worker."""
 
-    def __init__(self, place: SharedRunPosition, entry: memoryview, first: int) -> None:
+    def __init__(self, place: SharedStreamPosition, entry: memoryview, first: int) -> None:
         self.first = first
         """The position of the pass's first row."""
         self._place, self._entry = place, entry
@@ -242,9 +242,9 @@ class Selection:
         """A pass that follows a `break` repeats positions, whose gifts may be forgotten. Gifts hold from here on."""
         self._lanes: set[int] = set()
         self._until = self._changes = 0
-        """`_lanes` holds for the rows below `_until`, and for this value of `RunPosition.changes`."""
+        """`_lanes` holds for the rows below `_until`, and for this value of `StreamPosition.changes`."""
 
-    def takes(self, row: int, at: RunPosition) -> bool:
+    def takes(self, row: int, at: StreamPosition) -> bool:
         """Return whether the row with this number in the pass is this node's. Ask for the rows in their order."""
         position, entry = self.first + row, self._entry
         if at.stepped:
