@@ -23,7 +23,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH
+from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH, same_groups
 from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.reporting.warning import warn
 
@@ -213,7 +213,8 @@ class PendingParamGroups:
         own = state["param_groups"][-1]
         self._put(state, group, own["params"])
         state["param_groups"][-1] = {**own, **group, "params": own["params"]}
-        optimizer.load_state_dict(state)
+        with same_groups([optimizer]):
+            optimizer.load_state_dict(state)
         page_again(optimizer)
         if not self._groups:
             del optimizer.add_param_group

@@ -8,15 +8,17 @@ types listed in this file are known, so loading never runs code.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 
 from adpsgd_node.errors import ConfigError, TrainerError
+from adpsgd_node.trainer.hook import with_inner
 
 MAX_DEPTH = 32
 """Deepest nesting that can be stored."""
@@ -116,13 +118,40 @@ def load_all(pieces: Sequence[tuple[Stateful, Any]]) -> None:
         each.state_dict() if isinstance(each, torch.optim.Optimizer) else copy.deepcopy(each.state_dict())
         for each, _ in pieces
     ]
-    for count, (each, state) in enumerate(pieces, 1):
-        try:
-            each.load_state_dict(state)
-        except Exception as error:
-            for (loaded, _), earlier in zip(pieces[:count], before[:count], strict=True):
-                loaded.load_state_dict(earlier)
-            raise TrainerError(f"{type(each).__name__} cannot load its saved state: {error}") from error
+    with same_groups(each for each, _ in pieces):
+        for count, (each, state) in enumerate(pieces, 1):
+            try:
+                each.load_state_dict(state)
+            except Exception as error:
+                for (loaded, _), earlier in zip(pieces[:count], before[:count], strict=True):
+                    loaded.load_state_dict(earlier)
+                raise TrainerError(f"{type(each).__name__} cannot load its saved state: {error}") from error
+
+
+@contextlib.contextmanager
+def same_groups(objects: Iterable[object]) -> Iterator[None]:
+    """Let the optimizers among these objects load a state into the parameter groups that they have.
+
+    `load_state_dict` makes new groups. A script that has kept `group = optimizer.param_groups[0]`, or the tensor that
+    is its rate, would then set a rate that no step reads.
+    """
+    optimizers = [part for one in objects if isinstance(one, torch.optim.Optimizer) for part in with_inner(one)]
+    before = [(one, one.param_groups) for one in optimizers]
+    try:
+        yield
+    finally:
+        for optimizer, groups in before:
+            if optimizer.param_groups is groups or len(optimizer.param_groups) != len(groups):
+                continue
+            for group, loaded in zip(groups, map(dict, optimizer.param_groups), strict=True):
+                own, stored = group.get("lr"), loaded.get("lr")
+                if isinstance(own, torch.Tensor) and isinstance(stored, torch.Tensor):
+                    own.data.fill_(stored.item())
+                    loaded["lr"] = own
+                group.clear()
+                group.update(loaded)
+            if "param_groups" in vars(optimizer):  # else a property shows those of an inner optimizer
+                optimizer.param_groups = groups
 
 
 def to_plain(value: Any, where: str, depth: int = 0) -> Any:

@@ -19,7 +19,7 @@ from torch.optim import lr_scheduler as schedulers
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.checkpoint.state import capture, read_state, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
-from adpsgd_node.trainer.checkpoint.user_state import UserState, from_plain, to_plain
+from adpsgd_node.trainer.checkpoint.user_state import UserState, from_plain, load_all, to_plain
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.inventory import take_inventory
 from support.joined_script import new_header
@@ -287,3 +287,15 @@ def test_a_file_with_a_numpy_array_of_objects_is_still_refused(tmp_path) -> None
     write_as_released(tmp_path / "state.pt", np.array([None]))
     with pytest.warns(RuntimeWarning, match="the optimizer starts anew"):
         assert not restore(str(tmp_path / "state.pt"), [adam()])
+
+
+@pytest.mark.parametrize("number", [float, torch.tensor])
+def test_a_group_or_a_rate_that_the_script_has_kept_is_the_optimizers_after_a_load(number: Callable) -> None:
+    stored, optimizer = (torch.optim.Adam(nn.Linear(1, 1).parameters(), lr=number(rate)) for rate in (0.25, 0.5))
+    groups = optimizer.param_groups
+    group, rate = groups[0], groups[0]["lr"]
+    load_all([(optimizer, stored.state_dict())])
+    assert optimizer.param_groups is groups
+    assert groups[0] is group
+    assert group["lr"] == 0.25
+    assert number is float or group["lr"] is rate
