@@ -39,11 +39,15 @@ MAX_DEPTH = 8
 """Most calls inside each other that are traced."""
 MAX_STATEMENTS = 3000
 """Statements after which a trace enters no further function, except on the way to the optimizer step."""
+MAX_NUMBERS = 3
+"""Most numbers of a range for which the body of an inner loop is traced."""
 MAX_ROUNDS = 12
 """Most items of a list, such as parameter groups or callbacks, for which the body of an inner loop is traced."""
 
 _CONTENT = object()
 """Stands in the key of a variable for all that a list, dict or iterator holds."""
+_RESULT = object()
+"""The key of the value that a function returns."""
 _RATE = "lr"
 _IN_PLACE = {"mul_": ast.Mult, "div_": ast.Div, "add_": ast.Add, "sub_": ast.Sub}
 """Methods that change a rate which is a tensor."""
@@ -57,12 +61,9 @@ def trace(frames: Sequence[Running], loop: Loop, counters: Collection[str]) -> G
     frames: the running functions from that of the loop inward.
     counters: the keys of the increments whose variables follow the run.
     """
-    try:
-        first = _Trace(frames, counters, None)
-        first.round(loop)
-        return _Trace(frames, counters, first).round(loop)
-    except RecursionError:  # an empty graph explains nothing, so a rate that changes gets a warning
-        return Graph()
+    first = _Trace(frames, counters, None)
+    first.round(loop).close()
+    return _Trace(frames, counters, first).round(loop)
 
 
 @dataclass(eq=False)
@@ -134,6 +135,8 @@ class _Trace:
                 for item in self._items(whole) or [Value(data=[whole])]:
                     self._assign(target, item, node)
                     self._body_of_loop(node)
+                    if self._statements > MAX_STATEMENTS:
+                        break
             case ast.While(test, body):
                 self._body_of_loop(ast.While(test, [ast.copy_location(ast.If(test, body, []), node)], []))
             case ast.With(_, body):
@@ -151,11 +154,13 @@ class _Trace:
             case ast.AugAssign(target, sign, value):
                 self._assign(target, self._value(ast.BinOp(target, sign, value)), node)
             case ast.Expr(value):
-                self._value(value)
+                if self._value(value).is_opaque:
+                    self._graph.calls.append(self._store(node, UNKNOWN, Value(), node))
+                    del self._variables[node]
             case ast.Return(value):
                 result = self._value(value or ast.Constant(None))
                 self._go_to_step(node)
-                call.returns.append((self._path, self._variables | {call: result}))
+                call.returns.append((self._path, self._variables | {_RESULT: result}))
             case ast.Continue() | ast.Break() if isinstance(node, ast.Continue) or not self._leaves_round(node):
                 self._continues.append((self._path, dict(self._variables)))
         self._go_to_step(node)
@@ -264,7 +269,9 @@ class _Trace:
                 self._graph.of_layers.add(key)
             self._store(key, present, value, node, ast.unparse(target))
 
-    def _store(self, key: Hashable, present: Any, value: Value, node: ast.stmt | ast.expr, name: str = "") -> Value:
+    def _store(
+        self, key: Hashable, present: Any, value: Value, node: ast.stmt | ast.expr, name: str = ""
+    ) -> Assignment:
         file = self._call.code.co_filename
         # The frame shows the result of a call such as `self.optimizers()`.
         known = present if value.known is UNKNOWN and is_optimizer(present) else value.known
@@ -379,13 +386,13 @@ class _Trace:
 
         def replaced(part: Any) -> Any:
             if not isinstance(part, ast.expr):
-                return list(map(replaced, part)) if isinstance(part, list) else part
+                return part
             parts.append(self._value(part))
             return ast.Name("{}")
 
         shape = ast.List(node.elts) if isinstance(node, ast.Set) else copy.copy(node)
         for name, part in ast.iter_fields(shape):
-            setattr(shape, name, replaced(part))
+            setattr(shape, name, list(map(replaced, part)) if isinstance(part, list) else replaced(part))
         form, names = ast.unparse(shape), {f"_{at}": one.known for at, one in enumerate(parts)}
         # An empty list is about to be filled.
         known = value_of(form.format(*names), names) if parts else UNKNOWN
@@ -404,7 +411,8 @@ class _Trace:
     def _items(self, iterable: Value) -> Sequence[Value]:
         """Return the first items of an iterable; nothing if they are not known."""
         if iterable.items is None and type(iterable.known) in (list, tuple, range):
-            return [self._new(one, data=[iterable]) for one in iterable.known[:MAX_ROUNDS]]
+            most = MAX_NUMBERS if type(iterable.known) is range else MAX_ROUNDS
+            return [self._new(one, data=[iterable]) for one in iterable.known[:most]]
         return (iterable.items or ())[:MAX_ROUNDS]
 
     # Calls
@@ -444,7 +452,7 @@ class _Trace:
         if called.known is next and given:
             return self._fill(given[0], (), node)
         if called.known is enumerate or called.known is zip:
-            numbers = [self._new(range(MAX_ROUNDS)), *given[:1]] if called.known is enumerate else given
+            numbers = [self._new(tuple(range(MAX_ROUNDS))), *given[:1]] if called.known is enumerate else given
             columns = [self._items(one) for one in numbers]
             count = max(map(len, columns[called.known is enumerate :]), default=0)
             full = (one or [Value(data=[whole])] * count for one, whole in zip(columns, numbers, strict=True))
@@ -522,12 +530,12 @@ class _Trace:
             is_traced = issubclass(type(given), Value)
             self._variables[call.key(name)] = given if is_traced else Value(data=data) if data else self._new(given)
         if self._block(body):
-            call.returns.append((self._path, self._variables | {call: self._new(None)}))
+            call.returns.append((self._path, self._variables | {_RESULT: self._new(None)}))
         self._merge(call.returns)
         self._call, self._path = caller, path
         for name in {*call.code.co_varnames}.difference(call.code.co_cellvars):
             self._variables.pop(call.key(name), None)
-        return self._variables.pop(call, Value())
+        return self._variables.pop(_RESULT, Value())
 
 
 def _key_in(owner: Value, part: object) -> Hashable:

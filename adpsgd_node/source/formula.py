@@ -35,6 +35,12 @@ def is_pure(expression: ast.AST) -> bool:
     )
 
 
+def is_formula(expression: ast.expr, variable: str) -> bool:
+    """Return whether an expression does only arithmetic on a variable, as `step % self.interval()` does on `step`."""
+    calls = (one for one in ast.walk(expression) if isinstance(one, ast.Call) and variable in variables(one))
+    return all(map(is_pure, calls)) and not any(isinstance(one, _IMPURE) for one in ast.walk(expression))
+
+
 def as_numbers(value: Any) -> Any:
     """Return a number as one of Python, a collection as the set of its numbers, and None for anything else."""
     kind = type(value)
@@ -54,7 +60,7 @@ class Formula:
     """One expression as a function of one variable in it."""
 
     def __init__(self, expression: ast.expr, variable: str) -> None:
-        """expression: a pure expression; see `is_pure`."""
+        """expression: one for which `is_formula` holds."""
         self._variable = variable
         self._constants: list[ast.expr] = []
         body = ast.unparse(self._split(copy.deepcopy(expression)))

@@ -85,12 +85,19 @@ class Graph:
     """The values on which `backward` is called."""
     to_step: set[Value] = field(default_factory=set)
     """The tests that decide whether the round has an optimizer step, as with gradient accumulation."""
+    calls: list[Assignment] = field(default_factory=list)
+    """The statements that only call a function whose source was not read, and so may change anything."""
     of_layers: set[Hashable] = field(default_factory=set)
     """The variables that are attributes of a torch module."""
     powers: dict[ast.expr, Value] = field(default_factory=dict)
     """The result of each `a ** b`."""
     scheduling: set[tuple[str, int]] = field(default_factory=set)
     """File and line of each `if` in whose branches a scheduler is called."""
+
+    def close(self) -> None:
+        """Cut the graph's cycles, which would keep the script's tensors until the next garbage collection."""
+        for start in self.starts.values():
+            start.final = None
 
 
 def combined(logic: str, *parts: Value) -> Value:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import CodeType
 
-from adpsgd_node.source.formula import inlined, is_pure, modulo_in
+from adpsgd_node.source.formula import inlined, is_formula, is_pure, modulo_in
 from adpsgd_node.source.syntax import (
     Function,
     Loop,
@@ -90,14 +90,15 @@ class Scope:
 
     @functools.cached_property
     def tests(self) -> list[Test]:
-        """All tests in the scope that can be evaluated without running the script's code."""
+        """All tests in the scope with the variables of which they are formulas."""
         found = []
         for node in walk(self.node.body):
             is_branch = isinstance(node, ast.If | ast.While | ast.IfExp)
             whole = node.test if is_branch else getattr(node, "value", None) if isinstance(node, ast.stmt) else None
             branch = node.body if isinstance(node, ast.If) else ()
-            tests = filter(is_pure, _awaited(self.inlined(whole), is_condition=is_branch) if whole else ())
-            found += [Test(test, variables(test), modulo_in(test), node.lineno, branch) for test in tests]
+            for test in _awaited(self.inlined(whole), is_condition=is_branch) if whole else ():
+                names = [name for name in variables(test) if is_formula(test, name)]
+                found.append(Test(test, names, modulo_in(test), node.lineno, branch))
         return found
 
     def _definitions(self, region: Loop | ast.Module | Function) -> dict[str, ast.expr]:
@@ -204,7 +205,8 @@ def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
             case ast.UnaryOp(ast.Not(), operand):
                 return condition(operand, not truth)
         names = variables(node)
-        if not is_pure(node) or not way_out.varying.isdisjoint(set(names) - {variable}):
+        is_plain = is_formula(node, variable) if variable in names else is_pure(node)
+        if not is_plain or not way_out.varying.isdisjoint(set(names) - {variable}):
             return ast.Constant(False)
         if variable in names and modulo_in(node):  # the loop tests its limit only now and then
             return ast.Constant(True)

@@ -8,7 +8,6 @@ a function that tells at which values of the counter it runs.
 from __future__ import annotations
 
 import ast
-import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -53,7 +52,9 @@ def uses_in(graph: Graph, counters: Mapping[str, tuple[str, int]]) -> Uses:
     """
     reader = _Reader(graph, counters)
     variables, powers = tuple(dict.fromkeys(reader.variables())), frozenset(reader.other_powers())
-    return Uses(variables, tuple(reader.carries()), frozenset(graph.scheduling), powers)
+    carries = (*reader.carries(), *reader.thresholds())
+    graph.close()
+    return Uses(variables, carries, frozenset(graph.scheduling), powers)
 
 
 class _Reader:
@@ -70,6 +71,7 @@ class _Reader:
         # An index into the data reaches the loss, too, but is no schedule.
         self._in_loss = set(reachable(graph.losses, lambda one: [*one.data, *self._earlier(one)]))
         self._of_loss = set(reachable(self._in_loss, lambda one: [*one.data, *self._decided_by(one)]))
+        self._near_loss = set(reachable(graph.losses, self._computed_from))
 
     def variables(self) -> Iterator[Use]:
         graph = self._graph
@@ -103,6 +105,15 @@ class _Reader:
                 if carry.feeds_rate or is_arithmetic:
                     yield _key(counter) if counter else "", carry
 
+    def thresholds(self) -> Iterator[tuple[str, Carry]]:
+        """Yield the calls that run only on one side of a threshold. Each may set something, so its last run counts."""
+        for one in {call.path: call for call in self._graph.calls}.values():
+            tests = [test for test in self._tests(one) if _starts(test)]
+            read = {start.key for test in tests for start in _starts(test)}
+            is_plain = len(read) == 1 and all(test.term and not _selects(test) for test in tests)
+            if is_plain and (counter := self._counting.get(read.pop())) is not None:
+                yield _key(counter), self._carry(one, counter, is_tested=False)
+
     def other_powers(self) -> Iterator[ast.expr]:
         return (node for node, one in self._graph.powers.items() if one not in self._of_rate | self._of_loss)
 
@@ -118,7 +129,9 @@ class _Reader:
         # A weight of the loss is a float. So is a temperature that the loop sets on a layer, whose code is not traced.
         is_weight = type(start.present) is float and (start in self._of_loss or one.key in self._graph.of_layers)
         is_drawn = start in self._in_loss and isinstance(one.node, ast.Call) and called_name(one.node) == "next"
-        return (is_weight or is_drawn) and not self._is_measured(one)
+        # A whole number that builds on itself may be a position in the data, but one that is set is a size or stage.
+        is_size = type(start.present) is int and start in self._near_loss and not self._builds(one.key)
+        return (is_weight or is_drawn or is_size) and not self._is_measured(one)
 
     def _carry(self, one: Assignment, counter: Assignment | None, *, is_tested: bool) -> Carry:
         """Describe a statement by one counter. is_tested: whether its variable decides when a statement runs."""
@@ -145,15 +158,20 @@ class _Reader:
         is_later = counter is not None and counter not in graph.header and _runs_after(graph, one, counter)
         shift = self._counters[_key(counter)][1] if counter and is_later else 0
         moves = any(start is not own for test in known for start in _starts(test))
-        runs = _function(_term(one.path, known), graph.names, (own and own.term) or "_", shift)
+        runs = _function(_term(one.path, known, {}), graph.names, (own and own.term) or "_", shift)
         feeds_rate = one in self._of_rate
         may_be_data = not feeds_rate and isinstance(one.node, ast.Call)
         return Carry(runs, effect, _key(one), one.file, one.node.lineno, feeds_rate, moves, may_be_data)
 
+    def _builds(self, key: object) -> bool:
+        """Return whether a variable is computed from its own earlier value."""
+        own = (one for one in self._graph.assignments if one.key == key)
+        return any(one in reachable(one.data, self._computed_from) for one in own)
+
     def _counts(self, one: Assignment) -> bool:
         """Return whether a statement adds to its variable in each step, and no other statement changes that."""
         is_only = all(other.node is one.node for other in self._graph.assignments if other.key == one.key)
-        is_rare = any(test.selectors and _starts(test) for test in self._tests(one))
+        is_rare = any(_selects(test) for test in self._tests(one))
         return one.key in self._counting or (incremented(one.node) is not None and is_only and not is_rare)
 
     def _tests(self, one: Assignment) -> list[Value]:
@@ -161,7 +179,7 @@ class _Reader:
 
     def _accumulates(self, test: Value) -> bool:
         """Return whether a test holds in each round that has an optimizer step, unlike one that chooses a stage."""
-        is_threshold = test.term and not test.selectors and any(one.key in self._counting for one in _starts(test))
+        is_threshold = test.term and not _selects(test) and any(one.key in self._counting for one in _starts(test))
         return test in self._graph.to_step and not is_threshold
 
     def _earlier(self, value: Value) -> list[Value]:
@@ -194,6 +212,11 @@ def _key(one: Assignment) -> str:
     return key_of(one.file, one.node)
 
 
+def _selects(test: Value) -> bool:
+    """Return whether a test picks single values of a changing variable, as `==` and `%` do, unlike a threshold."""
+    return any(_starts(part) for one in reachable([test], Value.inputs) for part in one.selectors)
+
+
 def _runs_after(graph: Graph, one: Assignment, other: Assignment) -> bool:
     return graph.assignments.index(one) > graph.assignments.index(other)
 
@@ -208,19 +231,18 @@ def _starts(value: Value, of: object = None) -> list[Start]:
     return [one for one in reachable([value], inputs) if isinstance(one, Start)]
 
 
-def _term(condition: Value, known: set[Value]) -> str:
-    """Return an expression that holds wherever a condition may hold, judging by the `known` tests alone."""
+def _term(condition: Value, known: set[Value], done: dict[tuple[Value, bool], str], *, truth: bool = True) -> str:
+    """Return an expression that holds wherever a condition may have a truth value, judging by the `known` tests alone.
 
-    @functools.cache
-    def possible(value: Value, truth: bool) -> str:
-        if not value.logic:
-            return f"{'' if truth else 'not '}{value.term}" if value in known else "True"
-        if value.logic == "not":
-            return possible(value.data[0], not truth)
-        term = (" and " if (value.logic == "and") == truth else " or ").join(possible(one, truth) for one in value.data)
-        return f"({term})" if len(term) <= MAX_TERM else "True"
-
-    return possible(condition, True)
+    done: the results so far, as the conditions of successive branches share their parts.
+    """
+    if not condition.logic:
+        return f"{'' if truth else 'not '}{condition.term}" if condition in known else "True"
+    if (condition, truth) not in done:
+        parts = (_term(one, known, done, truth=truth != (condition.logic == "not")) for one in condition.data)
+        term = (" and " if (condition.logic == "and") == truth else " or ").join(parts)
+        done[condition, truth] = f"({term})" if len(term) <= MAX_TERM else "True"
+    return done[condition, truth]
 
 
 def _function(term: str, names: Mapping[str, object], counter: str, shift: int) -> Callable[[int], bool]:

@@ -1,11 +1,11 @@
 """Evaluate an expression of the script without running the script's code, and without changing anything.
 
-Variables, attributes and items are looked up, and arithmetic is done only on plain data. A property or function of the
-script is not called: its source is evaluated in the same way, if it only assigns names, branches and returns. Any other
-call gives `UNKNOWN`, so `queue.get()` takes no batch.
+Variables, attributes and items are looked up, and arithmetic is done only on plain data. A property, or a function of
+the script, is not called: its source is evaluated in the same way, if it only assigns names, branches and returns. Any
+other call gives `UNKNOWN`, so `queue.get()` takes no batch.
 
-Installed libraries are trusted to have no effects in their properties, lengths and mappings, as the settings of Hydra
-and `len(loader)` cannot be read otherwise.
+Installed libraries are trusted to have no effects in `__getattr__`, in their mappings and in `len`, as the settings of
+Hydra and `len(loader)` cannot be read otherwise. A DataLoader in turn asks its data set for its length.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ MAX_CALLS = 64
 """Most calls of the script's functions that one evaluation follows."""
 MAX_WRAPPERS = 8
 """Most decorators and partial functions around a function."""
+MAX_ELEMENTS = 10**7
+"""Most elements of an array with which arithmetic is done. A larger one is data, and no schedule."""
 
 UNKNOWN: Any = object()
 """Stands for a value that cannot be found without running the script's code."""
@@ -191,7 +193,8 @@ class _Evaluation:
         if _of_class(found, "__get__") is UNKNOWN or not (is_class or found is _of_class(owner, name)):
             return found
         if type(found) in (property, functools.cached_property) and not is_class:
-            return self._look_up(found.fget if type(found) is property else found.func, owner)
+            getter = unwrapped(found.fget if type(found) is property else found.func)[0]
+            return self._interpret(getter, owner) if type(getter) is FunctionType else getter(owner)
         return self._special(found, "__get__", *((None, owner) if is_class else (owner, type(owner))))
 
     def _item(self, owner: Any, key: Any) -> Any:
@@ -226,14 +229,12 @@ class _Evaluation:
         raise _UnknownError
 
     def _special(self, owner: Any, name: str, *given: Any) -> Any:
-        return self._look_up(_of_class(owner, name), owner, *given)
-
-    def _look_up(self, function: Any, *given: Any) -> Any:
-        """Return the result of a function that only reads, such as a property."""
+        """Return the result of a method that only reads, such as `__len__`."""
+        function, given = _of_class(owner, name), (owner, *given)
         return self._call(function, *given) if is_own(unwrapped(function)[0]) else function(*given)
 
     def _interpret(self, function: FunctionType, /, *given: Any, **named: Any) -> Any:
-        """Return the result of one of the script's functions, from its source."""
+        """Return the result of a function, from its source."""
         self._calls += 1
         if self._calls > MAX_CALLS or (source := function_at(function.__code__)) is None:
             raise _UnknownError
@@ -269,7 +270,7 @@ def _plain(value: Any) -> Any:
 
 
 def _is_numpy(value: object) -> bool:
-    return type(value).__module__ == "numpy"
+    return type(value).__module__ == "numpy" and getattr(value, "size", 0) <= MAX_ELEMENTS
 
 
 @functools.cache

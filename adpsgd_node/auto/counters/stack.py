@@ -162,7 +162,11 @@ class Stack:
         if not around:
             return Uses()
         named = {site.key: (site.variable, site.increment) for site in counters}
-        uses = uses_in(trace(self.frames[self.frames.index(around[-1].running) :], around[-1].node, named), named)
+        frames = self.frames[self.frames.index(around[-1].running) :]
+        try:
+            uses = uses_in(trace(frames, around[-1].node, named), named)
+        except (RecursionError, SyntaxError):  # both for deep nesting. A rate that changes then gets a warning
+            uses = Uses()
         self.scheduling = uses.scheduling
         return uses
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import re
 import textwrap
@@ -225,3 +226,40 @@ def test_a_named_counter_that_does_not_exist_gets_a_warning(counted: CountedScri
     counted.run("for n in range(100): train()", counter=("n", "step"))
     (warning,) = counted.warnings
     assert warning.startswith("--counter step has no effect")
+
+
+def test_a_late_node_visits_the_end_of_a_window_whose_effect_is_not_known(counted: CountedScript) -> None:
+    source = """
+        seen, length = set(), 0
+        for n in range(500):
+            if 100 <= n < 110: seen.add(n)
+            if n < 200: length = n + 1
+            script.backward([0][:length])
+            update()
+        """
+    variables = counted.run(source, before=450)
+    assert (variables["seen"], variables["length"]) == ({109}, 200)
+
+
+def test_a_period_and_a_limit_may_come_from_functions_of_the_script(counted: CountedScript) -> None:
+    source = "def every(): return 25\nn = 0\nwhile n < 4 * every():\n    train()\n    n += 1\n"
+    counted.run(source + "    if n % every() == 0: note(n)", others=2)
+    assert (counted.noted, counted.target) == ([25, 50, 75, 100], 100)
+
+
+def test_reading_the_loop_keeps_no_tensor_of_the_step_alive(counted: CountedScript) -> None:
+    source = """
+        import torch, weakref
+        def one(n):
+            output = torch.ones(3)
+            if n < 9: optimizer.param_groups[0]["lr"] *= len(output) / 2
+            train()
+            return weakref.ref(output)
+        for n in range(20): note(one(n)() is None)
+        """
+    gc.disable()
+    try:
+        counted.run(source)
+    finally:
+        gc.enable()
+    assert set(counted.noted) == {True}
