@@ -37,8 +37,8 @@ from adpsgd_node.source.values import (
 
 MAX_DEPTH = 8
 """Most calls inside each other that are traced."""
-MAX_STATEMENTS = 3000
-"""Statements after which a trace enters no further function, except on the way to the optimizer step."""
+MAX_EXPRESSIONS = 10_000
+"""Expressions after which a trace enters no further function, except on the way to the optimizer step."""
 MAX_NUMBERS = 3
 """Most numbers of a range for which the body of an inner loop is traced."""
 MAX_ROUNDS = 12
@@ -101,7 +101,7 @@ class _Trace:
         self._path = Value(known=True, term="True")
         self._continues: list[tuple[Value, Variables]] = []
         self._branches: list[tuple[str, int]] = []
-        self._statements, self._in_module = 0, False
+        self._expressions, self._in_module = 0, False
 
     def round(self, loop: Loop) -> Graph:
         graph = self._graph
@@ -122,7 +122,6 @@ class _Trace:
         return all(map(self._statement, statements))
 
     def _statement(self, node: ast.stmt) -> bool:
-        self._statements += 1
         call = self._call
         match node:
             case ast.If(test):
@@ -135,7 +134,7 @@ class _Trace:
                 for item in self._items(whole) or [Value(data=[whole])]:
                     self._assign(target, item, node)
                     self._body_of_loop(node)
-                    if self._statements > MAX_STATEMENTS:
+                    if self._expressions > MAX_EXPRESSIONS:
                         break
             case ast.While(test, body):
                 self._body_of_loop(ast.While(test, [ast.copy_location(ast.If(test, body, []), node)], []))
@@ -335,6 +334,7 @@ class _Trace:
 
     def _value(self, node: ast.expr, *, whole: bool = True) -> Value:
         """Trace an expression. whole: False if only one of its attributes or items is used."""
+        self._expressions += 1
         match node:
             case ast.Constant(value):
                 return self._new(value)
@@ -503,7 +503,8 @@ class _Trace:
         is_here = caller.running is not None and node in ast.walk(caller.running.statement)
         at = next((at for at, one in enumerate(self._frames) if is_here and one.frame.f_code is code), None)
         is_near = is_own(function) or str(function.__module__).partition(".")[0] == self._package
-        if at is None and not (is_near and len(caller.route) < MAX_DEPTH and self._statements < MAX_STATEMENTS):
+        is_in_limits = len(caller.route) < MAX_DEPTH and self._expressions < MAX_EXPRESSIONS
+        if at is None and not (is_near and is_in_limits and code is not caller.code):
             return None
         try:
             arguments = inspect.signature(function).bind(*bound, *given, **bound_by_name | named)
