@@ -22,6 +22,19 @@ _SECRET = re.compile(r"(.*[-_.])?(token|key|secret|password)", re.IGNORECASE)
 """Names of a script's options whose values must stay out of the log, such as `--hub_token`."""
 
 
+def combined(earlier: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Return the options of a warning together with those of earlier warnings that they do not replace.
+
+    `--counter none` is only one of two remedies, and would undo other counters, so it is not kept.
+    """
+    added, _ = _split(options)
+    replaced = {_flag(option) for option in added if _flag(option) not in _REPEATED or option[-1] == "none"}
+    if replaced.intersection(_TARGETS):
+        replaced.update(_TARGETS)
+    kept = [one for one in _split(earlier)[0] if _flag(one) not in replaced and one not in added and one[-1] != "none"]
+    return [word for option in (*kept, *added) for word in option]
+
+
 def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeConfig, by_token: bool = False) -> str:
     """Return this node's shell command with `options` added, without secrets; empty if `up` has not started the node.
 

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from adpsgd_node.daemon.script.typed_command import combined
 from adpsgd_node.errors import WireError
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.script_warning import MAX_LINE_BYTES, PIPE, ScriptWarning, decode
@@ -29,6 +30,8 @@ class WarningLog:
         """command_with: returns the command that starts this node with further options; empty if it is not known."""
         self._command_with = command_with
         self._topics: set[str] = set()
+        self._options: list[str] = []
+        """The options of all warnings so far, so that the last command in the log is the one to type."""
         self._log = EventLog("from-script", max_length=MAX_LOGGED_LENGTH)
 
     def show(self, warning: ScriptWarning) -> None:
@@ -38,8 +41,9 @@ class WarningLog:
         self._topics.add(warning.topic)
         text = warning.message
         if warning.options:
+            self._options = combined(self._options, warning.options)
             text += f". Start the nodes with {shlex.join(warning.options)}"
-            if command := self._command_with(warning.options):
+            if command := self._command_with(self._options):
                 text += f", this one as: {command}"
         if len(self._topics) > MAX_WARNINGS:
             self._log.warning(f"the script has caused more than {MAX_WARNINGS} warnings; further ones are not shown")

@@ -82,3 +82,21 @@ def test_without_a_daemon_only_a_filter_with_its_text_hides_a_warning(capsys, te
         warnings.filterwarnings("ignore", message=text)
         warn("the rate lags")
     assert capsys.readouterr().err == "adpsgd-node: Warning: the rate lags\n" * shown
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "command"),
+    [
+        ("--epochs 3", "--counter i", "--epochs 3 --counter i"),
+        ("--counter n", "--counter i", "--counter n --counter i"),
+        ("--counter i", "--counter i", "--counter i"),
+        ("--epochs 3", "--steps 90", "--steps 90"),
+        ("--counter i", "--counter none", "--counter none"),
+        ("--counter none", "--epochs 3", "--epochs 3"),
+    ],
+)
+def test_a_command_also_has_the_options_of_earlier_warnings(lines: list[str], first, second, command) -> None:
+    log = WarningLog(" ".join)
+    log.show(ScriptWarning("there is no target", tuple(first.split())))
+    log.show(ScriptWarning("the rate lags", tuple(second.split())))
+    assert lines[-1].endswith(f"this one as: {command}")
