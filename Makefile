@@ -13,7 +13,7 @@ PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 PROTOC_FOLDER := build/protoc-1.72.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 
-.PHONY: setup demo test test-extended test-ci test-slow test-all campaign rehearsal chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -82,6 +82,13 @@ campaign: $(STAMP)
 rehearsal: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m rehearsal $(if $(STACKS),--stacks $(STACKS)) $(if $(LAYERS),--layers $(LAYERS)) \
 	  $(if $(DEVICE),--device $(DEVICE))
+
+# Install released public programs, train each with a tiny model alone and on two nodes, and write their rows into
+# docs/reference/public-scripts.md. ONLY=a,b: of ultralytics, mmengine-epochs, mmengine-iterations, litgpt, trl and
+# llamafactory. ENVIRONMENTS=FOLDER keeps the installations for later runs, by default /var/tmp/adpsgd-node-programs-UID.
+# UV_TORCH_BACKEND=cpu takes PyTorch's builds for the CPU, which are gigabytes smaller. OpenCV needs Debian's libgl1.
+programs:
+	@PYTHONPATH=tests $(PYTHON) -m programs $(if $(ONLY),--only=$(ONLY)) $(if $(ENVIRONMENTS),--folder=$(ENVIRONMENTS))
 
 # Hurt NODES real nodes at random for MINUTES while they train; SEED replays a run. FAULTS sets the number of faults, from
 # which the minutes follow if they are not given; with FAULTS=0, the nodes train undisturbed, as fast as they can.

@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 4 * * 1" # Mondays: the slow tests, real stacks, the newest Python, torch and libraries, and those that users have
+    - cron: "17 4 * * 1" # Mondays: the slow tests, real stacks, public programs, the newest Python, torch and libraries, and those that users have
   workflow_dispatch:
 
 permissions:
@@ -53,6 +53,23 @@ jobs:
           python-version: "3.11"
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
       - run: make ${{ matrix.verb }}
+
+  programs:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      UV_TORCH_BACKEND: cpu # the build for CUDA takes much of the disk
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install the library that OpenCV needs
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends libgl1
+      - run: make programs
 
   newest:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

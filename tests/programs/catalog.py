@@ -1,0 +1,111 @@
+"""List the public programs, with their packages and the commands that train a tiny model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Program:
+    """A training program as a user starts it. Its folder has the files of `scripts/`."""
+
+    name: str
+    project: str
+    script: str
+    """What the manual calls the program."""
+    packages: tuple[str, ...]
+    """What is installed. The first is the program's own package, with its version."""
+    prepare: str = ""
+    """Command that writes the data, once for all machines."""
+    command: str
+    loss: str
+    """Pattern whose last match has the held-out loss, as the sum of its groups."""
+    loss_file: str = "node.log"
+    last_file: str
+    saves_average: bool = False
+    """Whether `last_file` has a moving average of the weights."""
+    true_warnings: tuple[str, ...] = ()
+    """Words of the warnings that are true of this program. Any other warning is a fault."""
+
+    @property
+    def package(self) -> str:
+        return self.packages[0].partition("==")[0]
+
+    @property
+    def version(self) -> str:
+        return self.packages[0].partition("==")[2]
+
+
+TORCH = ("torch==2.13.0",)
+TORCHVISION = ("torch==2.14.1", "torchvision==0.29.1")
+TRAINER = """--output_dir out --num_train_epochs 1 --per_device_train_batch_size 2 --gradient_accumulation_steps 2
+    --learning_rate 0.003 --lr_scheduler_type cosine --warmup_steps 20 --eval_strategy epoch
+    --per_device_eval_batch_size 64 --report_to none --disable_tqdm true --use_cpu true --bf16 false"""
+TRAINER_LOSS = r"'eval_loss': '?([\d.]+)"
+
+
+def _mmengine(unit: str, last_file: str) -> Program:
+    return Program(
+        name=f"mmengine-{unit}",
+        project="mmengine",
+        script=f"`Runner` by {unit}\\*",
+        packages=("mmengine==0.10.7", *TORCH),
+        command=f"python mmengine_runner.py {unit}",
+        loss=r"held-out/loss: ([\d.]+)",
+        last_file=last_file,
+    )
+
+
+PROGRAMS = (
+    Program(
+        name="ultralytics",
+        project="ultralytics",
+        script="`yolo detect train`",
+        packages=("ultralytics==8.4.190", *TORCHVISION),
+        prepare="python make_images.py",
+        command="""yolo detect train model=tiny.yaml data=data/shapes.yaml epochs=12 close_mosaic=4 imgsz=32 batch=4
+            nbs=8 optimizer=SGD mosaic=0.2 scale=0.1 device=cpu pretrained=False amp=False plots=False val=False""",
+        loss=r"(?m)^(?:[^,\n]*,){9}([\d.]+),([\d.]+),([\d.]+),",
+        loss_file="runs/detect/train/results.csv",
+        last_file="runs/detect/train/weights/last.pt",
+        saves_average=True,
+    ),
+    _mmengine("epochs", "out/epoch_4.pth"),
+    _mmengine("iterations", "out/iter_480.pth"),
+    Program(
+        name="litgpt",
+        project="litgpt",
+        script="`litgpt pretrain`",
+        packages=("litgpt==0.5.13", "litdata==0.2.59", *TORCHVISION),
+        prepare="python make_text.py tokens",
+        command="""litgpt pretrain tiny --out_dir out --precision 32-true --logger_name csv
+            --model_config '{block_size: 16, padded_vocab_size: 64, n_layer: 1, n_head: 2, n_embd: 32}'
+            --data LitData --data.data_path data --data.split_names '[train, test]' --data.num_workers 0
+            --train.global_batch_size 4 --train.micro_batch_size 2 --train.max_tokens 19200 --train.log_interval 20
+            --train.lr_warmup_steps 30 --optimizer '{class_path: torch.optim.AdamW, init_args: {lr: 0.005}}'""",
+        loss=r"Final evaluation \| val loss: ([\d.]+)",
+        last_file="out/final/lit_model.pth",
+    ),
+    Program(
+        name="trl",
+        project="TRL",
+        script="`-m trl.scripts.sft`, with LoRA",
+        packages=("trl==1.21.0", "peft==0.22.0", "transformers==5.27.1", *TORCH),
+        prepare="python make_text.py sentences",
+        command=f"""python -m trl.scripts.sft --model_name_or_path base --dataset_name data --use_peft
+            --lora_target_modules all-linear --gradient_checkpointing false {TRAINER}""",
+        loss=TRAINER_LOSS,
+        last_file="out/adapter_model.safetensors",
+    ),
+    Program(
+        name="llamafactory",
+        project="LLaMA-Factory",
+        script="`llamafactory-cli train`, with LoRA",
+        packages=("llamafactory==0.9.5", *TORCHVISION),
+        prepare="python make_text.py sentences",
+        command=f"""llamafactory-cli train --stage sft --do_train --finetuning_type lora --model_name_or_path base
+            --template empty --dataset_dir . --dataset train --eval_dataset test {TRAINER}""",
+        loss=TRAINER_LOSS,
+        last_file="out/adapter_model.safetensors",
+    ),
+)
