@@ -58,13 +58,18 @@ class BackwardLoss:
             update(scaler, *given, **named)
             self._of_step = None  # if the scaler has skipped the step, its losses must not add to those of the next
 
-    def backward(self, tensors: Any, gradients: Any) -> None:
-        """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses."""
+    def backward(self, tensors: Any, gradients: Any, weight: float = 1.0) -> None:
+        """Note a backward pass from `tensors`. If the script passes `gradients` for them, the tensors are no losses.
+
+        weight: that of a backward pass in a divided step.
+        """
         if gradients is not None:
             return
         for one in tensors if type(tensors) in (list, tuple) else [tensors]:
             if type(one) is Tensor and one.numel() == 1 and not one.is_meta:
                 loss = getattr(one, _UNSCALED, one)
+                if weight != 1:
+                    loss = loss.detach() * weight
                 if loss.is_cpu and self._of_step is None:
                     self._of_step = loss.item()
                 else:

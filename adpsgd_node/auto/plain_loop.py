@@ -36,6 +36,7 @@ from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
 from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
@@ -58,6 +59,7 @@ from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.weighted_backward import backward_with
 
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""
@@ -111,16 +113,20 @@ class ScriptWatch:
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
-                backward(tensors, *given, **named)
+                if STEP.weight == 1 or self._open_backwards > 1:
+                    backward(tensors, *given, **named)
+                else:
+                    backward_with(STEP.weight, backward, tensors, *given, **named)
             finally:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
             # A backward pass on the meta device only counts operations, as litgpt's does before it trains.
             if not self._open_backwards and (self._node is not None or not _is_on_meta(tensors)):
+                STEP.backwards += 1
                 if self._node is None:
                     self._after_backward(tensors)
                 if self._node is not None:
-                    self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"))
+                    self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"), STEP.weight)
                 elif not self._waits and torch.autograd.backward is went_backward:
                     # The script has joined in another way, or this is a fork: the patch has no further use.
                     Patch.BACKWARD.put(torch.autograd, "backward", backward)
@@ -274,7 +280,7 @@ class ScriptWatch:
     def _follow_counters(self, loop: Loop, reading: Reading) -> None:
         """Let the script's counters follow the run, unless the user or the run's first version says otherwise."""
         if loop.follows_counters and NO_COUNTER not in auto_options().counter:
-            loop.drive_by(CounterDriver(loop, reading, self._mark_busy))
+            loop.drive_by(CounterDriver(loop, reading, self._mark_busy, len(self._of_run)))
 
     def _join(self) -> None:
         """Join the run after the first backward pass, and let the open pass go on with assigned batches."""

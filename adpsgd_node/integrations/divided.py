@@ -52,4 +52,5 @@ class StepLimit:
         return steps.no_op or run.ended or count <= self._run_step() + (not is_last)
 
     def _run_step(self) -> int:
-        return self._loop.steps.steps_at(self._loop.run().progress, 1.0)
+        run = self._loop.run()
+        return self._loop.steps.steps_at(run.progress - run.unearned, 1.0)

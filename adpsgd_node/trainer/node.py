@@ -291,6 +291,21 @@ class Node:
             raise ConfigError(f"node.steps({count}): expected 1 or more steps")
         return NumberedSteps(self._loop).numbers(int(count))
 
+    def micro_batches(self, whole: int) -> int:
+        """Return how many micro-batches this node's next step has, if one machine's step has `whole` of them.
+
+        Call it on each rank before each step, and divide each loss by the result. The result is `whole` unless the run
+        divides its steps (`--divide`). `join`'s `batch_size` stays that of a whole step.
+        """
+        if not isinstance(whole, int) or whole < 1:
+            raise ConfigError(f"node.micro_batches({whole!r}): expected a whole number of 1 or more micro-batches")
+        division = self._loop.division
+        if not division.is_on or self._loop.steps.detached:
+            return whole
+        if division.whole != whole:
+            division.offer(whole, any_part=True)
+        return division.next_step()
+
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:
         """Return a sampler that shuffles `data`, and assigns it as `node.loader` does, for a loader made after `join`.
 

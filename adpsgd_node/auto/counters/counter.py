@@ -65,7 +65,7 @@ class Counter:
 
     def steps_left(self, end: End) -> int:
         """Return how many optimizer steps follow the present one, up to this end."""
-        return max(0, (end.last_step - (self.site.value or 0)) // self.growth)
+        return max(0, (end.last_step - self.site.whole_value) // self.growth)
 
     def awaits_before_step(self, value: int) -> bool:
         """Return whether the script does something special at this value before its step, such as saving."""
@@ -87,6 +87,18 @@ class Counter:
             waits=self.waits(called=called),
             carries=self.carries,
         )
+
+    def skip(self, value: int, left_out: int) -> int:
+        """Return how many values a counter of micro-batches skips from `value` on; see `Course.skip`.
+
+        left_out: the micro-batches that the present step leaves out.
+        """
+        site = self.site
+        most = [(end.last_step - value) // site.increment for end in self.ends]
+        owed = min([site.owed + site.per_micro_batch * left_out, *most])
+        skipped = self.course(value, called=True).skip(owed) if owed > 0 else 0
+        site.owed -= skipped
+        return skipped
 
     def keep_up(self, steps: int) -> list[Carry]:
         """Tell the statements that are repeated of a jump from the present value, once in each optimizer step.

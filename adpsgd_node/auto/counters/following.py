@@ -24,6 +24,8 @@ from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Reading
 from adpsgd_node.auto.counters.site import SCRIPT, SITES, Site
 from adpsgd_node.auto.counters.stack import Stack, waits_in
+from adpsgd_node.auto.micro_batches.dividing import Dividing
+from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.core.loop.counter import FAR, choose_jump
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.frames import Running
@@ -40,8 +42,10 @@ READ_EVERY = 16
 """Steps between two updates of the target and the warnings, in a loop over epochs. It is a power of two."""
 SETTLED_STEP = 20
 """Step by which a node has usually heard the batch and length of the script that began the run."""
+MAX_AHEAD = 2
+"""Divided steps by which counters that cannot repeat a value may get ahead of the run, beyond their stride."""
 
-_FINISH, _NO_OP, _FLAGS = 1, 2, 4
+_FINISH, _NO_OP, _STUCK, _FLAGS = 1, 2, 4, 8
 """A decision is one number, so that rank 0 can pass it on: the steps of the jump times `_FLAGS`, plus these flags."""
 
 
@@ -50,13 +54,15 @@ class CounterDriver(EpochDriver):
 
     skips_steps_after_end = True
 
-    def __init__(self, loop: Loop, reading: Reading, pause: Callable[[str], None]) -> None:
+    def __init__(self, loop: Loop, reading: Reading, pause: Callable[[str], None], optimizers: int = 1) -> None:
         """Follow the steps of `loop`.
 
         reading: where the script takes batches from its loader; see `EpochLoop`.
         pause: keeps the script from counting as stalled until its next step.
+        optimizers: the number of the script's optimizers.
         """
         super().__init__(loop)
+        self._dividing = Dividing(loop, optimizers)
         self._pause = pause
         self._epochs, self._advice = EpochLoop(loop.passes, reading), Advice(loop)
         self._carried = Carried(self._advice)
@@ -98,7 +104,9 @@ class CounterDriver(EpochDriver):
         if self.loop.steps.detached and self._is_after_inferred_end():
             self._advice.trains_after_end()
         active, SCRIPT.sites = SCRIPT.sites, []
-        measured = [site for site in active if site.stepped(self._steps)]
+        measured = [site for site in active if site.stepped(self._steps, STEP.left_out)]
+        if STEP.windows or self._dividing.is_watching:
+            self._dividing.stepped()
         # Without a main counter, only new sites and passes matter at once. The rest is looked at every `READ_EVERY`
         # steps.
         this, is_early = self.loop.passes.current, self._steps <= READ_EVERY or self._unproven < PROBATION
@@ -170,6 +178,7 @@ class CounterDriver(EpochDriver):
 
     def loop_ended(self) -> None:
         super().loop_ended()
+        self._dividing.close()
         self._carried.close(self._counters.values())
         if self.inferred_target == self.loop.run().target:
             self._ended_at = self._length
@@ -276,7 +285,7 @@ class CounterDriver(EpochDriver):
         elif is_first and (resumed := self._resumed_at(counter, stack)):
             self._position, self._lap_began = self._position + resumed, self._lap_began + resumed
             self._advice.resumed(self.resume_at_step(resumed))
-        self._anchor = self._position, site.value or 0
+        self._anchor = self._position, site.whole_value
 
     def _resumed_at(self, counter: Counter, stack: Stack) -> int:
         """Return the position at which the script has begun, which is not 0 if it has loaded its own checkpoint."""
@@ -293,6 +302,7 @@ class CounterDriver(EpochDriver):
 
     def _follow(self, counter: Counter) -> None:
         self._counters[counter.site], counter.site.follows = counter, True
+        self._dividing.note_counters()
 
     def read_called(self, frame: FrameType) -> None:
         """Evaluate the tests of a function that the script has called, for each counter that grows in step."""
@@ -328,11 +338,12 @@ class CounterDriver(EpochDriver):
         for counter in [one for one in self._counters.values() if one.lap != one.site.laps]:
             counter.lap, counter.jumped, self._read_at = counter.site.laps, self._jumped, self._steps
             if counter is self._main:
-                self._lap_began, self._anchor = self._position - 1, (self._position, counter.site.value or 0)
+                self._lap_began, self._anchor = self._position - 1, (self._position, counter.site.whole_value)
                 if self._counts_batches(counter):
                     self._place_in_epoch(counter)
-        if (main := self._main) is None or (value := main.site.value) is None:
+        if (main := self._main) is None or main.site.value is None:
             return
+        value = main.site.whole_value
         if main.site in measured or self._decided != self._steps - 1:  # the main counter has changed its pace, or rests
             self._anchor = self._position, value
         # By the value, not by counting steps: a counter also grows if a `GradScaler` skips a step.
@@ -343,7 +354,7 @@ class CounterDriver(EpochDriver):
         steps, site = self.loop.steps, counter.site
         self._lap_began = steps.steps_at(steps.passes.epoch * steps.passes.epoch_samples)
         self._position = self._lap_began + _steps_in_lap(site)
-        self._anchor = self._position, site.value or 0
+        self._anchor = self._position, site.whole_value
 
     def _measure_length(self, stack: Stack) -> None:
         """Find the position at which the script's training ends, if its loops make that plain."""
@@ -415,6 +426,8 @@ class CounterDriver(EpochDriver):
             return 0
         steps, counter.jumped = self._jumped - counter.jumped, self._jumped
         value = (site.value or 0) + steps * counter.growth
+        skipped = counter.skip(value, STEP.left_out or STEP.to_leave_out) if site.per_micro_batch else 0
+        value += skipped * site.increment
         for wait in counter.waits():
             if not wait.is_short(counter.growth) and wait.holds(value):
                 self._note_visit(counter, counter.is_visited_by_all or wait.changes_state)
@@ -423,7 +436,7 @@ class CounterDriver(EpochDriver):
                     self.loop.steps.awaited_at = self.loop.steps.tried
                 else:  # the branch may change what the script waits for next
                     self._read_at = self._steps + 2  # which may come after the next step
-        return steps * site.per_step
+        return steps * site.per_step + skipped
 
     def _note_visit(self, counter: Counter, by_all: bool) -> None:
         """Note whether each node stops at the present value of a counter."""
@@ -454,7 +467,10 @@ class CounterDriver(EpochDriver):
         courses = [one.course(self._next_value(one), called=called) for one in self._counters.values()]
         # The counters of a smaller batch grow faster than the run's step. None goes back beyond the start of its lap.
         back = min(one.site.counted // one.site.per_step - 1 for one in self._counters.values())
-        jump = choose_jump(goal - position, courses, most, back if most and loop.steps.scale < 1 else 0)
+        divided = loop.steps.has_divided
+        may_repeat = most and (divided or loop.steps.scale < 1)
+        jump = choose_jump(goal - position, courses, most, back if may_repeat else 0, divided=divided)
+        is_stuck = divided and not jump.steps and position - goal > MAX_AHEAD + jump.stride
         self._advice.decided(jump)
         self._carried.decided(jump, self._counters.values(), behind=goal - position, trains=loop.steps.made > 0)
         position += jump.steps
@@ -466,7 +482,7 @@ class CounterDriver(EpochDriver):
         # statement that sets the rate.
         lag = max(now.done - position, jump.steps if len(courses) > 1 or main.carries else 0)
         catches_up = not loop.steps.made and lag > max(jump.stride, BEGINNING * length)
-        return jump.steps * _FLAGS + _FINISH * finishes + _NO_OP * catches_up
+        return jump.steps * _FLAGS + _FINISH * finishes + _NO_OP * catches_up + _STUCK * is_stuck
 
     def _next_value(self, counter: Counter) -> int:
         """Return the value that a counter takes next if there is no further jump."""
@@ -481,6 +497,10 @@ class CounterDriver(EpochDriver):
         self._position += steps
         self.has_counter = True
         loop.steps.least = loop.steps.samples_at(self._position + (loop.steps.scale >= 1))
+        if loop.steps.has_divided:  # the counters then wait for the run, instead of cancelling its extra samples
+            is_whole = loop.steps.divisor == 1
+            loop.steps.least = min(loop.steps.least, loop.steps.samples_at(loop.counter_step().done + is_whole))
+            self._dividing.is_suspended, flags = bool(flags & _STUCK), flags & ~_STUCK
         if flags & _FINISH:
             self.finish()
             if self._is_endless and self._position >= loop.counter_step().done + STEPS_BEYOND:
@@ -511,4 +531,4 @@ class CounterDriver(EpochDriver):
 
 def _steps_in_lap(site: Site) -> int:
     """Return the steps that a counter's lap has had, including the step that has just ended."""
-    return -(-site.counted // site.per_step)
+    return -(-(site.counted + site.owed) // site.per_step)

@@ -39,8 +39,10 @@ from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import early_stopping, hooks
 from adpsgd_node.auto.counters.repeat import REPEATABLE
 from adpsgd_node.auto.counters.site import SITES, Site
+from adpsgd_node.auto.micro_batches.rewriting import MicroBatchRewriter
 from adpsgd_node.config import auto_options
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
+from adpsgd_node.source.accumulation import may_accumulate
 from adpsgd_node.source.formula import is_pure
 from adpsgd_node.source.syntax import (
     MAX_SOURCE_BYTES,
@@ -95,11 +97,14 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         return None
     try:
         tree, counters = parse(source, path), auto_options().counter
+        may_divide = NO_COUNTER not in counters and may_accumulate(source)
+        micro_batches = MicroBatchRewriter(tree, path) if may_divide else None
         shares = batches.rewrite(tree, module)
         rewriter = _Rewriter(tree, path, module, counters)
         SOURCES[path] = source
         if NO_COUNTER not in counters:
             rewriter.visit(tree)
+        shares |= micro_batches is not None and micro_batches.rewrite()
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)
         return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed or shares else None

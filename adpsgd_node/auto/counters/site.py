@@ -50,12 +50,18 @@ class Site:
     """Number of values that the lap has had so far, including those that were left out."""
     per_step: int = 0
     """Number of values in an optimizer step; 0 until two steps in a row have had the same number."""
+    per_micro_batch: int = 0
+    """Number of values in a micro-batch of a step that may be divided; 0 if the counter does not grow with these."""
+    owed: int = 0
+    """Number of values that the lap lacks, as divided steps have left out micro-batches."""
     follows: bool = False
     """Whether the counter follows the run."""
     retired: bool = False
     """Whether the site has proven to be no counter of steps; see `BURST`."""
     _ticks: int = 0
     """Number of values since the last optimizer step."""
+    _last_ticks: int = 0
+    """Number of values before that step."""
     _counts_epochs: bool = False
     """Whether the first of these values came between two epochs."""
     _measured: tuple[int, int, int] = (0, 0, 0)
@@ -66,6 +72,17 @@ class Site:
     def place(self) -> str:
         return f"{self.file}:{self.line}"
 
+    @property
+    def whole_value(self) -> int:
+        """The value that the counter would have at the end of a step if no micro-batch had been left out."""
+        return (self.value or 0) + self.owed * self.increment
+
+    def note_micro_batches(self, whole: int) -> bool:
+        """Note that the last step had so many micro-batches; return whether the counter has grown with each."""
+        # In the script's first step, an increment that follows the optimizer has run once less.
+        self.per_micro_batch = (self._last_ticks + 1) // whole if self._last_ticks > 1 else 0
+        return self.per_micro_batch > 0
+
     def restart(self) -> None:
         """Note that the next value is the first of a lap."""
         self.value, self.earlier_lap_was_whole = None, self.length is not None and self.counted >= self.length
@@ -74,7 +91,7 @@ class Site:
         """Note that the counter is about to take `value`; return how many values it is to leave out instead."""
         before, self.value = self.value, value
         if before is None or (value - before) * self.increment < 0:  # the script has set the counter back
-            self.first, self.laps, self.counted = value, self.laps + 1, 0
+            self.first, self.laps, self.counted, self.owed = value, self.laps + 1, 0, 0
         elif not self.per_step:
             self.increment = value - before
         if not self._ticks:
@@ -89,14 +106,20 @@ class Site:
         self.counted += 1 + left_out
         return left_out
 
-    def stepped(self, step: int) -> bool:
-        """Note the optimizer step with this number; return whether it has changed `per_step`."""
-        ticks, self._ticks = self._ticks, 0
+    def stepped(self, step: int, left_out: int = 0) -> bool:
+        """Note the optimizer step with this number; return whether it has changed `per_step`.
+
+        left_out: the micro-batches that the step has left out, as it was divided.
+        """
+        ticks = self._last_ticks = self._ticks + left_out * self.per_micro_batch
+        self.owed, self._ticks = self.owed + ticks - self._ticks, 0
         # The values between two steps say nothing if a lap has begun among them, as in a loop over micro-batches.
         # And a counter of epochs grows with each step while the script skips epochs.
         steady = self.increment and self.laps == self._measured[2] and not self._counts_epochs
         repeated = steady and self._measured[:2] == (step - 1, ticks)
-        is_whole = steady or (self.counted == ticks and not (self.is_loop or self._counts_epochs) and step > 1)
+        is_whole = steady or (
+            self.counted + self.owed == ticks and not (self.is_loop or self._counts_epochs) and step > 1
+        )
         self._measured = step, ticks if is_whole else 0, self.laps
         if changed := bool(repeated) and ticks != self.per_step:
             self.per_step = ticks

@@ -15,8 +15,8 @@ A jump also stops where a variable that reaches the rate or the loss would miss 
 A period of a few steps is different: a GAN that trains its generator in every fifth step needs that proportion among
 the node's own steps. So jumps are multiples of such a period.
 
-A node whose batch is smaller than the run's reference batch makes several steps for one step of its counters. So its
-counters also jump back, and take a value again, unless the script waits for that value.
+A node may make several steps for one step of its counters: if its steps are divided, or its batch is smaller than the
+run's reference batch. So counters also jump back, and take a value again, unless the script waits for that value.
 """
 
 from __future__ import annotations
@@ -95,6 +95,22 @@ class Course:
         first = self.value + steps * growth
         return any(map(carry.runs, range(first, first + growth, self.increment)))
 
+    def skip(self, owed: int) -> int:
+        """Return how many values a counter of micro-batches skips, of those that divided steps have left out.
+
+        So the counter takes the last values of a divided step, but first any value that the script waits for.
+        """
+        # A test that holds in each step is one for the step's end. A short period must not keep the counter behind.
+        waits = [one for one in self.waits if not 0 < one.period <= abs(self.growth)]
+        waits = [one for one in waits if owed < self.per_step or one.changes_state or not one.is_short(self.growth)]
+        values = range(self.value, self.value + owed * self.increment, self.increment)
+        awaited = (at for at, value in enumerate(values) if any(self._is_last_for(one, value) for one in waits))
+        return next(awaited, len(values))
+
+    def _is_last_for(self, wait: Wait, value: int) -> bool:
+        """Return whether a test holds for a value but not for the next; `n // 8 == 100` holds for several in a row."""
+        return bool(wait.holds(value)) and not wait.holds(value + self.increment)
+
     def steps_to(self, value: int) -> int:
         """Return the longest jump that does not pass `value`."""
         return max(0, (value - self.value) // self.increment // self.per_step)
@@ -114,12 +130,15 @@ class Jump:
     """The statement for whose sake the jump is shorter."""
 
 
-def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: int = 0) -> Jump:
+def choose_jump(
+    behind: int, courses: Sequence[Course], most: int = FAR, back: int = 0, *, divided: bool = False
+) -> Jump:
     """Return how far the counters jump after a step.
 
     behind: the steps by which the counters would lag behind the run without a jump; negative if they are ahead.
     most: a further limit of this jump. Unlike `behind`, it does not change which periodic value is the latest.
     back: the most steps by which the counters may jump back.
+    divided: whether the node's steps are divided. The counters then go back by one step, also within a short period.
     """
     stride, waits, missed = 1, list[tuple[Course, Wait]](), None
     tests = [(course, wait) for course in courses for wait in course.waits]
@@ -130,9 +149,12 @@ def choose_jump(behind: int, courses: Sequence[Course], most: int = FAR, back: i
         else:
             waits.append((course, wait))
     carries = [(carry, functools.partial(course.runs, carry)) for course in courses for carry in course.carries]
-    may_repeat = stride <= min(back, -behind) and all(carry.may_repeat(runs, stride) for carry, runs in carries)
-    if may_repeat and not any(_forbids_repeat(wait, course, stride) for course, wait in waits):
-        return Jump(-stride, stride)
+    repeated, once = stride, waits
+    if divided and not any(wait.trains and wait.steps(course.growth) > 1 for course, wait in tests):
+        repeated, once = 1, [(course, wait) for course, wait in tests if not 0 < wait.period <= abs(course.growth)]
+    may_repeat = repeated <= min(back, -behind) and all(carry.may_repeat(runs, repeated) for carry, runs in carries)
+    if may_repeat and not any(_forbids_repeat(wait, course, repeated) for course, wait in once):
+        return Jump(-repeated, stride)
     goal = min([max(0, behind), *(course.steps_to(course.last) for course in courses if course.last is not None)])
     steps = max(0, min(goal, most))
     # Periodic tests come first. They are cheap, and shorten the way on which the others are tested value by value.

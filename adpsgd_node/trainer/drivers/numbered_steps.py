@@ -34,14 +34,18 @@ class NumberedSteps(EpochDriver):
         while True:
             run, earlier = loop.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = loop.steps.place(count, run)
+            if loop.steps.has_divided:
+                reached = min(reached, loop.counter_step().done)
             # If steps differ in size, the target in samples is an estimate. It is renewed when it is off by more than a
             # tenth of what is left, and so more often toward the end.
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or loop.passes.shape is not None
             # With a loader, wait for the first step, which shows how many samples a step has.
             if (loop.steps.made or not loop.passes.sizes) and is_off:
                 self._set_target(target)
-            # A step of a batch below the reference is less than a step of the run, so its number may come again.
-            before, step = step, max(step + (not loop.steps.no_op and loop.steps.scale >= 1), reached, 0)
+            # A divided step, or one of a batch below the reference, may be less than a step of the run, so its number
+            # may come again.
+            is_whole = not loop.steps.no_op and loop.steps.scale >= 1 and loop.steps.divisor == 1
+            before, step = step, max(step + is_whole, reached, 0)
             loop.host.between_batches()
             ended, is_own_target = loop.run().ended, loop.run().target in (0, earlier, header.script_target)
             # A node that has trained alone has the run's model anyway, so it keeps its last step.

@@ -1,0 +1,151 @@
+"""Check a whole step of the script against what its source says, and then divide its steps as the run wants."""
+
+from __future__ import annotations
+
+import os
+
+from adpsgd_node.auto.counters.site import SITES, Site
+from adpsgd_node.auto.micro_batches.window import STEP, Window
+from adpsgd_node.config import auto_options
+from adpsgd_node.source.accumulation import Form
+from adpsgd_node.source.syntax import last_name, quoted
+from adpsgd_node.trainer.loop import Loop
+
+TRIES = 8
+"""Steps within which one must confirm a loop. The first step of an epoch may be short, and that of a scaler long."""
+
+
+class Dividing:
+    """Divides the steps of one plain loop, from the script's join on."""
+
+    def __init__(self, loop: Loop, optimizers: int) -> None:
+        """optimizers: the number of the script's optimizers, each of which may have a backward pass of its own."""
+        self.is_watching = True
+        """Whether `stepped` must be called even if no loop over micro-batches has run."""
+        self.is_suspended = False
+        """Whether steps must be whole for now, as the script's counters are ahead of the run and cannot go back."""
+        self._loop, self._optimizers = loop, optimizers
+        self._window: Window | None = None
+        """The loop whose steps are offered to the run."""
+        self._counters: list[Site] = []
+        """The script's variables that grow with each micro-batch of that loop."""
+        self._tries = self._backwards = 0
+        """The steps that have confirmed no loop, and the value of `STEP.backwards` at the last step."""
+
+    def stepped(self) -> None:
+        """Note that a round of optimizer steps has ended, and choose the part of the next one."""
+        windows, backwards = list(STEP.windows), STEP.backwards - self._backwards
+        STEP.windows, STEP.weight, STEP.left_out, self._backwards = {}, 1.0, 0, STEP.backwards
+        for window in windows:
+            window.end()
+            window.has_stepped = True
+        if self._loop.steps.detached or not backwards:
+            return
+        if self._window is not None and self._window not in windows:  # a later stage has another loop
+            self._withdraw(self._window)
+        if not self._loop.division.is_on:
+            self._retire(windows)
+        elif self._window is None:
+            self._confirm(windows, backwards)
+        elif reason := self._why_no_longer(self._window):
+            self._withdraw(self._window)
+            self._retire(windows)
+            self._loop.division.decline(reason)
+        if self._window is not None:
+            self._choose_part(self._window)
+
+    def note_counters(self) -> None:
+        """Note which of the loop's indices are counters that follow the run."""
+        following = {last_name(site.variable) for site in self._counters if site.follows}
+        for name, index in self._window.indices.items() if self._window else ():
+            index.follows_run = bool(following) if index.is_argument else last_name(name) in following
+
+    def close(self) -> None:
+        """Leave the steps after the present one to the script, which may train another model with the same code."""
+        STEP.weight, STEP.to_leave_out = 1.0, 0
+        if self._window is not None:
+            self._window.next_part = 0
+
+    def _confirm(self, windows: list[Window], backwards: int) -> None:
+        """Offer the loop that has made the last step, or give up after some steps, and say why."""
+        loop = self._loop
+        trained = [one for one in windows if one.backwards and (one.position or (one.obstacle and backwards > 1))]
+        reason = self._why_not(trained, backwards)
+        # In a first step of two, a counter of micro-batches may have grown only once, like a counter of steps.
+        if not reason and (trained[0].position > 1 or loop.steps.tried > 1):
+            self._retire([one for one in windows if one is not trained[0]])
+            self._offer(trained[0])
+            return
+        for window in windows:
+            window.positions.clear()
+        self._tries += not loop.steps.no_op
+        batches = loop.passes.last_step
+        has_obstacle = any(one.obstacle and one.position for one in trained)
+        if self._tries >= TRIES or has_obstacle:
+            self._retire(windows)
+            if any(one.position for one in trained) or (
+                backwards > self._optimizers and (batches is None or len(batches) > 1)
+            ):
+                loop.division.decline(reason)
+
+    def _why_not(self, windows: list[Window], backwards: int) -> str:
+        """Return why the last step does not confirm that its loop can be divided; empty if it does."""
+        for window in windows:
+            if window.obstacle is not None:
+                return f"{_place(window, window.obstacle[0])} {window.obstacle[1]}"
+        if not windows:
+            return (
+                f"a step has {backwards} backward passes, but --auto has found no `for micro in range(n):`, "
+                "`if (i + 1) % n == 0:` or `with accelerator.accumulate(model):` for them in the project's own code"
+            )
+        window, batches = windows[0], self._loop.passes.last_step
+        place, count = _place(window, window.line), window.position + 1
+        if len(windows) > 1:
+            return f"{place} is only one of a step's loops over micro-batches"
+        if count != window.number or {count * each for each in window.backwards} != {backwards}:
+            return f"a step's {backwards} backward passes do not fit the {window.number} micro-batches of {place}"
+        if batches is not None and len(batches) != count:
+            return f"the {count} micro-batches of {place} are not as many batches of the loader"
+        if batches is None and window.chooses_data:
+            return f"the index in {place} also goes into the loss, and may choose the data"
+        return ""
+
+    def _why_no_longer(self, window: Window) -> str:
+        """Return why a loop that was confirmed must make whole steps again; empty if it need not."""
+        loop = self._loop
+        if window.number != window.whole:
+            return f"the number of micro-batches in {_place(window, window.line)} changes while the script trains"
+        is_due = loop.steps.made == TRIES and not loop.passes.sizes and not auto_options().batches
+        if is_due and not any(site.follows for site in SITES.values()):
+            return "the nodes share neither the script's data nor its count of steps"
+        return ""
+
+    def _offer(self, window: Window) -> None:
+        self._window, self.is_watching, window.whole = window, True, window.position + 1
+        self._counters = [site for site in SITES.values() if site.note_micro_batches(window.whole)]
+        self.note_counters()
+        self._loop.division.offer(window.whole, any_part=True)
+
+    def _withdraw(self, window: Window) -> None:
+        self._window, window.whole, window.part, window.next_part = None, 0, 0, 0
+        STEP.to_leave_out = 0
+        self._loop.division.offer(0)
+
+    def _retire(self, windows: list[Window]) -> None:
+        self._tries, self.is_watching = 0, False
+        for window in windows:
+            window.is_retired = True
+
+    def _choose_part(self, window: Window) -> None:
+        division, this = self._loop.division, self._loop.passes.current
+        part = window.whole if self.is_suspended else division.wanted()
+        # A step that the end of the loader cuts short would have too little weight.
+        if part < window.whole and window.form is not Form.INNER_LOOP and this is not None and this.shape is not None:
+            left = this.shape.length - this.counted
+            part = left if 0 < left < part and not (this.closed and not this.pending) else part
+        if division.next_step(part) < window.whole or window.next_part:
+            window.next_part, STEP.to_leave_out = part, window.whole - part
+
+
+def _place(window: Window, line: int) -> str:
+    return f"{quoted(window.file, line)} ({os.path.basename(window.file)}:{line})"

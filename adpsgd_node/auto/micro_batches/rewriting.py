@@ -1,0 +1,91 @@
+"""Insert the calls of `hooks` into the loops of a module that may accumulate gradients.
+
+for micro in range(n):              for micro in __parts__.over(KEY, range(n), n):
+
+for i, batch in enumerate(loader):  for i, batch in enumerate(loader):
+                                        __parts__.begin(KEY)
+    total += loss.item()                total += __parts__.weighted(KEY, loss.item(), ...)
+    if (i + 1) % n == 0:                if __parts__.remainder(USE, i, i + 1, n, 0) == 0:
+
+with accelerator.accumulate(model): with __parts__.accelerator(KEY, accelerator).accumulate(model):
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+from typing import Any
+
+from adpsgd_node.auto.micro_batches import hooks
+from adpsgd_node.auto.micro_batches.window import WINDOWS, Index, Window
+from adpsgd_node.source.accumulation import Candidate, Form, ModuleSource, candidates_in
+from adpsgd_node.source.micro_batch_uses import Uses
+from adpsgd_node.source.syntax import Function, add_import, key_of, located
+
+_HOOKS = "__parts__"
+
+
+class MicroBatchRewriter(ast.NodeTransformer):
+    """Reads a module as the user wrote it, and rewrites it after the other rewriters have."""
+
+    def __init__(self, tree: ast.Module, path: str) -> None:
+        self._tree, self._path, source = tree, path, ModuleSource(tree)
+        self._found = [(one, Uses(source, one)) for one in candidates_in(source)]
+        self._wrappers: dict[ast.AST, tuple[str, list[Any], list[Any]]] = {}
+        """For each expression, the hook that gets it, with the arguments before and after the expression."""
+
+    def rewrite(self) -> bool:
+        """Insert the calls, and add the loops to `WINDOWS`. Return whether there were any."""
+        for candidate, uses in self._found:
+            self._add(candidate, uses)
+        if self._found:
+            self.visit(self._tree)
+            add_import(self._tree, hooks.__name__, _HOOKS)
+        return bool(self._found)
+
+    def visit(self, node: Any) -> Any:
+        self.generic_visit(node)
+        if node in self._wrappers:
+            hook, before, after = self._wrappers.pop(node)
+            given = [node.left, node.right] if hook == "remainder" else [node]
+            node = located(_call(hook, *before, *given, *after), node)
+        return node
+
+    def _add(self, candidate: Candidate, uses: Uses) -> None:
+        region: Any = candidate.region
+        key = key_of(self._path, region)
+        window = WINDOWS[key] = Window(
+            form=candidate.form,
+            file=self._path,
+            line=candidate.mark.lineno,
+            obstacle=uses.obstacle,
+            chooses_data=uses.chooses_data,
+        )
+        if candidate.form is Form.INNER_LOOP:
+            self._wrap(region.iter, "over", [key], [candidate.number])
+        else:
+            at = int(isinstance(region, Function) and ast.get_docstring(region, clean=False) is not None)
+            region.body.insert(at, located(ast.Expr(_call("begin", key)), region.body[at]))
+        if uses.obstacle is not None:
+            return
+        if candidate.form is Form.ACCELERATE:
+            self._wrap(candidate.mark.func.value, "accelerator", [key], [])
+        for number, use in enumerate(uses.indices):
+            restarts = uses.restarts_in_each_step(use.index)
+            is_argument = isinstance(region, Function) and use.index in (one.arg for one in region.args.args)
+            window.indices[use.index] = Index(restarts=restarts, is_argument=is_argument)
+            value = ast.parse(use.index, mode="eval").body
+            for node in ast.walk(value):
+                ast.copy_location(node, use.operand)
+            before = [(key, number, use.index, use.is_gate), value]
+            self._wrap(use.modulo or use.operand, "remainder" if use.modulo else "index", before, [use.wanted])
+        for amount, also_whole in uses.sums:
+            self._wrap(amount, "weighted", [key], [also_whole, uses.follows_backward(amount)])
+
+    def _wrap(self, node: ast.AST, hook: str, before: list[Any], after: list[Any]) -> None:
+        self._wrappers.setdefault(node, (hook, before, copy.deepcopy(after)))
+
+
+def _call(hook: str, *arguments: Any) -> ast.Call:
+    given = [one if isinstance(one, ast.expr) else ast.Constant(one) for one in arguments]
+    return ast.Call(ast.Attribute(ast.Name(_HOOKS, ast.Load()), hook, ast.Load()), given, [])

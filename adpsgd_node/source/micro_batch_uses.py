@@ -1,0 +1,398 @@
+"""Read what a script that accumulates gradients does with its number, its indices and its sums over micro-batches.
+
+A divided step leaves the script's number as it is, and ends after fewer micro-batches. So two things must be adjusted:
+
+- An *index* counts the micro-batches. Where the script derives its steps from an index, as in `i % n` and `i // n`, the
+  micro-batches that were left out must count, too.
+- A *sum* over micro-batches, such as the loss that the script logs, lacks those that were left out. It gets the weight
+  of the gradient, unless the script divides it by its own count of micro-batches or samples.
+
+Any other use of the number or of an inner loop's index is an *obstacle*, which keeps the steps whole.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+from adpsgd_node.source.accumulation import (
+    Candidate,
+    Form,
+    ModuleSource,
+    is_modulo,
+    statements_of,
+    with_definitions,
+)
+from adpsgd_node.source.formula import is_pure
+from adpsgd_node.source.syntax import (
+    Function,
+    Loop,
+    assigned,
+    called_name,
+    incremented,
+    is_variable,
+    last_name,
+    reset,
+    variables,
+    walk,
+)
+
+_DIVIDING = frozenset({"div", "div_", "_foreach_div_"})
+_CONVERTING = frozenset({"int", "float", "min", "max", "ceil", "floor", "round"})
+_SHOWING = frozenset({"print", "format", "str", "debug", "info"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IndexUse:
+    """An expression that grows by one with each micro-batch, and from which the script derives its steps."""
+
+    operand: ast.expr
+    index: str
+    """The variable from which the expression is computed."""
+    modulo: ast.BinOp | None = None
+    """The `operand % n` around the expression; None if the script takes no remainder."""
+    wanted: ast.expr | None = None
+    """What the script compares the expression, or its remainder, with; None if it means a step's last value."""
+    is_gate: bool = False
+
+
+class Uses:
+    """The uses in and around one candidate."""
+
+    def __init__(self, source: ModuleSource, candidate: Candidate) -> None:
+        self._source, self._candidate, region = source, candidate, candidate.region
+        self._number = "" if candidate.number is None else ast.unparse(candidate.number)
+        self._once = set(walk(candidate.once))
+        self._each = [one for one in walk(region.body) if one not in self._once]
+        """The nodes that run for each micro-batch."""
+        self._increments = [(ast.unparse(found[0]), found[1]) for one in self._each if (found := incremented(one))]
+        self._indices = self._find_indices()
+        """For each index, and each variable that is an index plus a constant, that index."""
+        self._backwards = [one for one in self._simple(self._each) if source.calls([one], "backward")]
+        self._of_loss = self._find_inputs_of_loss()
+        self._divisions = list(_divisions_in(candidate.scope.body))
+        self.indices = list(self._index_uses())
+        self.sums = list(self._weighted_sums())
+        """Each expression that gets the gradient's weight, and whether it does so even if it is a whole number."""
+        self.obstacle = next(self._obstacles(), None)
+        """The first line that keeps the steps whole, with what the script does there."""
+        self.chooses_data = candidate.form is Form.GATE and not self._of_loss.isdisjoint(self._indices)
+        """Whether the loss depends on an index, which may then choose the data."""
+
+    def restarts_in_each_step(self, variable: str) -> bool:
+        """Return whether the script sets a variable back once in each step."""
+        candidate = self._candidate
+        if candidate.form is Form.INNER_LOOP:
+            blocks = [candidate.around.body]
+            if variable in variables(candidate.region.target):  # type: ignore[union-attr]
+                return True
+        else:
+            branches = (one for one in self._each if isinstance(one, ast.If) and self._tests_position(one.test))
+            blocks = [candidate.once, *(one.body for one in branches)]
+        direct = self._simple(one for block in blocks for one in statements_of(block, branches=False))
+        return variable in reset(direct) or variable in _receivers(walk(direct), "clear", "zero_")
+
+    def follows_backward(self, node: ast.expr) -> bool:
+        """Return whether an expression comes after the backward passes of its micro-batch."""
+        return bool(self._backwards) and all(one.lineno < node.lineno for one in self._backwards)
+
+    # Indices
+
+    def _find_indices(self) -> dict[str, str]:
+        candidate, region = self._candidate, self._candidate.region
+        names = [name for name, amount in self._increments if getattr(amount, "value", None) == 1]
+        if isinstance(region, ast.For):
+            header = {called_name(one) for one in ast.walk(region.iter) if isinstance(one, ast.Call)}
+            names += variables(region.target)[: not header.isdisjoint(("range", "trange", "enumerate", "count"))]
+        if candidate.form is Form.GATE:  # the header may be a progress bar, or the index an argument
+            given = region.args.args if isinstance(region, Function) else []
+            passed = [*variables(getattr(region, "target", ast.Pass())), *(one.arg for one in given)]
+            terms = (term for one in with_definitions(candidate.mark.left, region.body) for term in _terms(one))
+            names += [term for term in terms if term in passed][:1]
+        indices = {name: name for name in names}
+        for node in statements_of(region.body):
+            if isinstance(node, ast.Assign) and is_variable(node.targets[0]):
+                for term in set(_terms(node.value)) & set(indices):
+                    indices.setdefault(ast.unparse(node.targets[0]), indices[term])
+        return indices
+
+    def _index_of(self, expression: ast.AST) -> str:
+        """Return the index to which an expression adds a constant; empty if there is none."""
+        found = [self._indices[term] for term in _terms(expression) if term in self._indices]
+        return found[0] if len(found) == 1 else ""
+
+    def _index_uses(self) -> Iterator[IndexUse]:
+        candidate, parents = self._candidate, self._source.parents
+        # A last step after the loop, as under `if (i + 1) % n:`, belongs to the loop.
+        around = takewhile(
+            lambda one: one is not candidate.scope, [candidate.region, *self._source.above(candidate.region)]
+        )
+        later = [one for loop in around if isinstance(loop, Loop) for one in self._source.after(loop)]
+        later = later[: next((at for at, one in enumerate(later) if set(assigned([one])) & set(self._indices)), None)]
+        each, seen = set(self._each), set[ast.AST]()
+        for node in walk([*candidate.region.body, *later]):
+            if node in seen or not (index := self._index_of(node)):
+                continue
+            seen.update(ast.walk(node))
+            parent, is_gate = parents[node], parents[node] is candidate.mark
+            is_left = getattr(parent, "left", None) is node
+            if is_left and is_modulo(parent):
+                wanted = self._compared_with(parent) if node in each else None
+                yield IndexUse(operand=node, index=index, modulo=parent, wanted=wanted, is_gate=is_gate)
+            elif is_left and isinstance(getattr(parent, "op", None), ast.FloorDiv | ast.Div):
+                if self._mentions_number(parent.right):
+                    yield IndexUse(operand=node, index=index)
+            elif self.restarts_in_each_step(index) and not isinstance(getattr(node, "ctx", None), ast.Store):
+                if node in self._once:
+                    yield IndexUse(operand=node, index=index)
+                elif node in each and (wanted := self._compared_with(node)) is not None:
+                    yield IndexUse(operand=node, index=index, wanted=wanted, is_gate=is_gate)
+
+    def _compared_with(self, node: ast.expr) -> ast.expr | None:
+        """Return the value for which the script tests an expression; None if the expression is in no test."""
+        match parent := self._source.parents[node]:
+            case ast.Compare(left, [sign], [right]) if not isinstance(sign, ast.In | ast.NotIn):
+                return other if is_pure(other := right if left is node else left) else None
+            case ast.BoolOp() | ast.UnaryOp(ast.Not()):
+                return ast.Constant(0)
+        return ast.Constant(0) if getattr(parent, "test", None) is node else None
+
+    def _tests_position(self, test: ast.expr) -> bool:
+        """Return whether a test depends on the position of a micro-batch in its step."""
+        candidate = self._candidate
+        nodes = with_definitions(test, candidate.region.body)
+        if candidate.form is Form.INNER_LOOP:
+            return any(self._is_inner_index(one) for one in nodes)
+        is_periodic = any(is_modulo(one) and self._is_number(one.right) for one in nodes)
+        return is_periodic or any(
+            one is candidate.mark or getattr(one, "attr", "") == "sync_gradients" for one in nodes
+        )
+
+    def _is_inner_index(self, node: ast.AST) -> bool:
+        is_read = is_variable(node) and isinstance(node.ctx, ast.Load)  # type: ignore[attr-defined]
+        index = self._indices.get(ast.unparse(node)) if is_read else None
+        return index is not None and self.restarts_in_each_step(index)
+
+    # Sums
+
+    def _find_inputs_of_loss(self) -> set[str]:
+        """Return the variables from which a micro-batch's backward pass is computed, and not only switched on."""
+        names = {name for one in self._backwards for name in _read(one.value)}
+        statements = [one for one in self._simple(self._each) if not isinstance(one, ast.Expr)]
+        for _ in range(2):  # a loop may read its next batch after the forward pass
+            for node in reversed(statements):
+                if not names.isdisjoint(assigned([node])):
+                    names |= _read(node.value)
+        return names
+
+    def _is_of_batch(self, expression: ast.expr) -> bool:
+        """Return whether an expression is computed from a micro-batch, unlike a constant or a duration."""
+        names = (self._of_loss & set(assigned([self._candidate.region, *self._each]))) - set(self._indices)
+
+        def depends(value: ast.expr) -> bool:
+            calls = (one for one in ast.walk(value) if isinstance(one, ast.Call) and not is_pure(one))
+            is_computed = any(one.args or one.keywords for one in calls) or self._source.calls([value], "backward")
+            return is_computed or not names.isdisjoint(_read(value))
+
+        for node in self._simple(self._each):
+            if depends(node.value):
+                names.update(assigned([node]))
+        return depends(expression)
+
+    def _weighted_sums(self) -> Iterator[tuple[ast.expr, bool]]:
+        fresh = reset(self._simple(one for one in statements_of(self._candidate.region.body, branches=False)))
+        fresh -= reset(self._candidate.once)
+        sums = {name for name, _ in self._increments} - fresh - self._of_loss
+        for name, amount in self._increments:
+            if name not in sums or name in self._indices:
+                continue
+            divisors = [divisor for total, divisor in self._divisions if name in _read(total)]
+            if self.restarts_in_each_step(name):  # all sums of a step have the weight, so their ratios stay
+                if self._is_of_batch(amount) or any(name in _read(divisor) for _, divisor in self._divisions):
+                    yield amount, self._is_in_ratio(name, sums)
+            elif self._is_of_batch(amount):
+                is_mean = (
+                    any(self._counts(one, sums) for one in divisors) if divisors else self._is_in_ratio(name, sums)
+                )
+                if not is_mean:
+                    yield amount, bool(divisors)
+        yield from ((call, False) for call in self._sums_of_lists())
+
+    def _counts(self, divisor: ast.expr, sums: set[str]) -> bool:
+        """Return whether a divisor counts micro-batches or their samples, and not steps."""
+        nodes = with_definitions(divisor, self._candidate.around.body)
+        has_length = any(isinstance(one, ast.Call) and called_name(one) == "len" for one in nodes)
+        has_count = any(is_variable(one) and ast.unparse(one) in {*sums, *self._indices} for one in nodes)
+        return (has_length or has_count) and not any(map(self._is_number, nodes))
+
+    def _is_in_ratio(self, name: str, sums: set[str]) -> bool:
+        """Return whether a sum is in a division, or is returned with another sum for the caller to divide them."""
+        returned = (_read(one) for one in walk(self._candidate.scope.body) if isinstance(one, ast.Return))
+        is_divided = any(name in _read(total) | _read(divisor) for total, divisor in self._divisions)
+        return is_divided or any(name in names and len(names & sums) > 1 for names in returned)
+
+    def _lists(self) -> set[str]:
+        """Return the lists that have an item for each micro-batch of a step."""
+        return set(filter(self.restarts_in_each_step, _receivers(self._each, "append", "extend")))
+
+    def _sums_of_lists(self) -> Iterator[ast.Call]:
+        lists = self._lists()
+        means = {one for pair in self._divisions if lists & _read(pair[1]) for one in walk(pair)}
+        for node in walk(self._candidate.once):
+            if isinstance(node, ast.Call) and called_name(node) == "sum" and lists & _read(node) and node not in means:
+                means.update(ast.walk(node))
+                yield node
+
+    # Obstacles
+
+    def _obstacles(self) -> Iterator[tuple[int, str]]:
+        candidate, source = self._candidate, self._source
+        adjusted = {one for use in self.indices for one in ast.walk(use.operand)}
+        if candidate.form is Form.GATE and not any(use.is_gate and use.wanted for use in self.indices):
+            yield candidate.mark.lineno, "does not simply count the micro-batches"
+        for node in walk(candidate.around.body):
+            if self._is_number(node) and not self._is_understood(node):
+                yield node.lineno, "uses the number of micro-batches in a way that --auto does not understand"
+        for node in self._each:
+            is_counted = any(incremented(one) for one in source.above(node)) and ast.unparse(node) not in self._of_loss
+            if self._is_inner_index(node) and node not in adjusted and not (is_counted or self._is_shown(node)):
+                yield node.lineno, "depends on the position of a micro-batch in its step"
+        for name, amount in self._increments:
+            if name in self._of_loss and self.restarts_in_each_step(name):
+                yield amount.lineno, "carries a value from one micro-batch to the next"
+        for node in walk(one for function in source.callees(candidate.region.body) for one in function.body):
+            if is_modulo(node) and is_variable(node.right) and self._has_name_of_number(node.right):
+                yield node.lineno, "counts the micro-batches in another function"
+        yield from self._schedules_by_micro_batch()
+        yield from self._losses_of_one_position()
+        yield from self._unknown_normalizers()
+
+    def _schedules_by_micro_batch(self) -> Iterator[tuple[int, str]]:
+        """Yield the lines that move a setting on with each micro-batch, as `rate *= 0.999` does."""
+        direct = [one for one in statements_of(self._candidate.region.body, branches=False) if one not in self._once]
+        fresh = set(assigned(one for one in self._each if isinstance(one, ast.Assign)))
+        fresh.update(self._indices, variables(getattr(self._candidate.region, "target", ast.Pass())))
+        for node in direct:
+            if isinstance(node, ast.AugAssign) and fresh.isdisjoint(_read(node.target)):
+                is_setting = not isinstance(node.op, ast.Add) or ast.unparse(node.target) in self._of_loss
+                if is_setting and not self._is_of_batch(node.value):
+                    yield node.lineno, "changes a setting with each micro-batch"
+
+    def _losses_of_one_position(self) -> Iterator[tuple[int, str]]:
+        """Yield the lines that change the loss of only one micro-batch in each step, which must get no weight."""
+        last = max((one.lineno for one in self._backwards), default=0)
+        for node in self._each:
+            if isinstance(node, ast.If) and node.lineno < last and self._tests_position(node.test):
+                differing = set(assigned(node.body)) ^ set(assigned(node.orelse))
+                if differing & self._of_loss and not isinstance(node.body[-1], ast.Continue):
+                    yield node.lineno, "gives one micro-batch of each step another loss"
+        for name in self._lists() & self._of_loss:
+            yield last, f"computes a loss from {name}, which holds several micro-batches"
+
+    def _unknown_normalizers(self) -> Iterator[tuple[int, str]]:
+        """Yield the lines that may divide the gradient by a count of the step that lacks the gradient's weight."""
+        once, source = self._candidate.once, self._source
+        before = once[: next((at for at, one in enumerate(once, 1) if source.calls([one], "step")), 0)]
+        if any(self._mentions_number(divisor) for _, divisor in _divisions_in(self._simple(self._each))):
+            return  # the loss is a mean already
+        lists = self._lists()
+        known = {name for name, _ in self._increments if self.restarts_in_each_step(name)}
+        for node in self._simple(walk([*before, *(one for each in source.callees(before) for one in each.body)])):
+            has_gradient = any(getattr(one, "attr", "") == "grad" for one in ast.walk(node))
+            for total, divisor in _divisions_in([node]):
+                is_known = self._mentions_number(divisor) or _read(divisor) <= known
+                if (has_gradient and not is_known) or (lists & _read(divisor) and not lists & _read(total)):
+                    yield node.lineno, "scales the gradient by a number that --auto does not understand"
+
+    def _is_understood(self, node: ast.AST, *, in_callee: bool = False) -> bool:
+        """Return whether a use of the number keeps its meaning in a step with fewer micro-batches."""
+        candidate, parent = self._candidate, self._source.parents[node]
+        if candidate.mark in self._source.above(node) or self._is_shown(node):
+            return True
+        if isinstance(getattr(node, "ctx", None), ast.Store):  # a change shows while the script runs
+            return True
+        if isinstance(node, ast.Constant):  # the same digits usually mean something else
+            return not isinstance(parent, ast.Call) or called_name(parent) != "range"
+        if is_modulo(parent) and parent.right is node:
+            is_test = any(use.modulo is parent for use in self.indices) and self._compared_with(parent) is not None
+            is_fixed = not in_callee and _read(parent.left).isdisjoint([*assigned(self._each), *self._indices])
+            return is_test or is_fixed
+        call = self._source.parents[parent] if isinstance(parent, ast.keyword) else parent
+        if not isinstance(call, ast.Call):
+            return isinstance(parent, ast.BinOp | ast.AugAssign | ast.Compare | ast.Dict | ast.If | ast.BoolOp)
+        if called_name(call) in _CONVERTING:
+            return self._is_understood(call, in_callee=in_callee)
+        return called_name(call) in _DIVIDING or (not in_callee and self._callee_understands(call, node))
+
+    def _callee_understands(self, call: ast.Call, argument: Any) -> bool:
+        """Return whether a function of the module does only what is understood with one of its arguments."""
+        functions = self._source.functions.get(called_name(call), [])
+        if len(functions) != 1 or any(isinstance(one, ast.Starred) for one in call.args):
+            return False
+        names = [one.arg for one in functions[0].args.args][isinstance(call.func, ast.Attribute) :]
+        given = {**dict(zip(call.args, names, strict=False)), **{one.value: one.arg for one in call.keywords}}
+        reads = [one for one in ast.walk(functions[0]) if isinstance(one, ast.Name) and one.id == given.get(argument)]
+        return bool(reads) and all(self._is_understood(one, in_callee=True) for one in reads)
+
+    def _is_shown(self, node: ast.AST) -> bool:
+        """Return whether an expression only goes into a text."""
+        user = next(one for one in self._source.above(node) if not isinstance(one, ast.BinOp | ast.Tuple))
+        return isinstance(user, ast.FormattedValue) or (isinstance(user, ast.Call) and called_name(user) in _SHOWING)
+
+    def _is_number(self, node: ast.AST) -> bool:
+        if self._candidate.form is Form.ACCELERATE and getattr(node, "attr", "") == "gradient_accumulation_steps":
+            return True
+        return type(node) is type(self._candidate.number) and ast.unparse(node) == self._number
+
+    def _has_name_of_number(self, variable: ast.expr) -> bool:
+        return last_name(ast.unparse(variable)) == last_name(self._number)
+
+    def _mentions_number(self, expression: ast.AST) -> bool:
+        return any(map(self._is_number, ast.walk(expression)))
+
+    @staticmethod
+    def _simple(nodes: Iterable[Any]) -> list[Any]:
+        """Return the assignments and the calls among these nodes that are statements."""
+        kinds = ast.Expr | ast.Assign | ast.AugAssign | ast.AnnAssign
+        return [one for one in nodes if isinstance(one, kinds) and one.value is not None]
+
+
+def _terms(expression: ast.AST) -> list[str]:
+    """Return the variables that an expression adds up, such as `i` and `start` for `i + start - 1`."""
+    match expression:
+        case ast.BinOp(left, ast.Add(), right):
+            return _terms(left) + _terms(right)
+        case ast.BinOp(left, ast.Sub()):
+            return _terms(left)
+    return [ast.unparse(expression)] if is_variable(expression) else []
+
+
+def _read(node: ast.AST) -> set[str]:
+    """Return the variables whose values go into an expression, also as in `loss.item()`, but not through a test."""
+    if isinstance(node, ast.Compare) and any(map(is_modulo, ast.walk(node))):
+        return set()
+    if isinstance(node, ast.Call):
+        owner = [node.func.value] if isinstance(node.func, ast.Attribute) else []
+        return {name for one in (*owner, *node.args, *node.keywords) for name in _read(one)}
+    if is_variable(node):
+        return {ast.unparse(node), *(_read(node.value) if isinstance(node, ast.Subscript) else ())}
+    return {name for one in ast.iter_child_nodes(node) for name in _read(one)}
+
+
+def _receivers(nodes: Iterable[ast.AST], *methods: str) -> set[str]:
+    """Return the variables on which these nodes call one of the methods."""
+    called = (one.func for one in nodes if isinstance(one, ast.Call))
+    return {ast.unparse(one.value) for one in called if isinstance(one, ast.Attribute) and one.attr in methods}
+
+
+def _divisions_in(block: Iterable[ast.stmt]) -> Iterator[tuple[ast.expr, ast.expr]]:
+    """Yield the dividend and the divisor of each division in a block."""
+    for node in walk(block):
+        match node:
+            case ast.BinOp(total, ast.Div(), divisor) | ast.AugAssign(total, ast.Div(), divisor):
+                yield total, divisor
+            case ast.Call(ast.Attribute(owner, name), [*given, divisor]) if name in _DIVIDING:
+                yield (given or [owner])[0], divisor
