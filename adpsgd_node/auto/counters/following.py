@@ -176,6 +176,10 @@ class CounterDriver(EpochDriver):
         # The end of that stream ends the training on one machine, too, however far off the counter's limit is.
         return (is_only_pass and 0 < self.inferred_target == self.loop.run().target) or super().has_read_its_stream()
 
+    def reads_stream_again(self) -> bool:
+        is_limited = self._epochs.depth == 0 and self._length > 0 and not self.loop.run().ended
+        return is_limited and self._lacks_only_extra_samples()
+
     def loop_ended(self) -> None:
         super().loop_ended()
         self._dividing.close()
@@ -480,7 +484,8 @@ class CounterDriver(EpochDriver):
         finishes = is_over or 0 < length <= position + (not keeps_step)
         # The other counters make this jump only at their next value, which may come after the next step. So may a
         # statement that sets the rate.
-        lag = max(now.done - position, jump.steps if len(courses) > 1 or main.carries else 0)
+        is_late = not loop.steps.made and (len(courses) > 1 or any(one.feeds_rate for one in main.carries))
+        lag = max(now.done - position, jump.steps * is_late)
         catches_up = not loop.steps.made and lag > max(jump.stride, BEGINNING * length)
         return jump.steps * _FLAGS + _FINISH * finishes + _NO_OP * catches_up + _STUCK * is_stuck
 

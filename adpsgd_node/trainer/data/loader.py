@@ -339,7 +339,10 @@ class Batches:
                     # it wanted the next batch. There is a batch by now, so start a new iterator.
                     self._batches = assigned.batches(drawing, drawing.this.taken)
                     batch = next(self._batches)
-                elif batch is _END and loop.prolongs_stream(drawing):  # any rows will do for a no-op step
+                elif batch is _END and drawing.this.trains and loop.driver.reads_stream_again():
+                    self._batches = assigned.batches(drawing)
+                    batch = next(self._batches, _END)
+                if batch is _END and loop.prolongs_stream(drawing):  # any rows will do for a no-op step
                     self._batches = assigned.batches(None)
                     batch = next(self._batches, _END)
             except Exception:

@@ -162,9 +162,16 @@ class LoopDriver(abc.ABC):
 
         The run's progress may still be short of its target, as the gain has counted on extra samples.
         """
-        this, run = self.loop.passes.current, self.loop.run()
-        has_ended = this is not None and this.shape is None and this.exhausted
-        return has_ended and run.extra > 0 and run.progress + run.extra >= READ_PART * run.target > 0
+        this = self.loop.passes.current
+        return this is not None and this.shape is None and this.exhausted and self._lacks_only_extra_samples()
+
+    def reads_stream_again(self) -> bool:
+        """Return whether a stream that has ended begins again in the same pass, to supply the gain's extra samples."""
+        return False
+
+    def _lacks_only_extra_samples(self) -> bool:
+        run = self.loop.run()
+        return run.extra > 0 and run.progress + run.extra >= READ_PART * run.target > 0
 
     def loop_ended(self) -> None:
         """Note that the node is about to finish, by `finish` or at the script's own request."""
