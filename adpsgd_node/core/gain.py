@@ -70,8 +70,8 @@ LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
-DIVIDED_LOSS = 0.35
-DIVIDED_DRIFT = 0.02
+DIVIDED_LOSS = 0.5
+DIVIDED_DRIFT = 0.55
 """How much of its saving dividing loses if the steps are mere noise: with an exchange in each step, and for each
 further step between two exchanges. Chosen by `benchmarks/rates`."""
 DIVIDED_WARM_UP = 0.06
@@ -293,7 +293,9 @@ def divided(whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm:
 
     noise: `Noise.value`. interval_steps: divided steps between two exchanges. warm: see `warmed_up`.
     """
-    lost = DIVIDED_LOSS * noise**2 + DIVIDED_DRIFT * noise * (interval_steps - 1)
+    # Few models lie nearer to their mean, and an exchange removes more of their distance.
+    drift = DIVIDED_DRIFT * (1 - 1 / whole.nodes) ** 2 * (interval_steps - 1)
+    lost = (DIVIDED_LOSS * noise + drift) * noise**2
     lost = min(1.0, max(lost, whole.outer_part))
     added = warm * (1 / (lost / whole.factor + (1 - lost) / ideal.factor) - whole.factor)
     # The cool-down gives up progress to remove noise, which pays only as far as the steps are noise.

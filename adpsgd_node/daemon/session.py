@@ -217,7 +217,9 @@ class Session:
             self._wait_to_exchange,
             Frequency(config.exchange, rng, self.gain_meter, context.throttle.lost_s),
         )
-        self.divider: Divider = Divider(run, self.gain_meter, self.gossip.frequency.best_part)
+        self.divider: Divider = Divider(
+            run, self.gain_meter, self.gossip.frequency.best_part, self.gossip.exchange_early
+        )
         self.final_averaging: FinalAveraging = FinalAveraging(
             self.gossip, self.engine, config.target.tolerance, self.comparison.with_peer, metrics.exchange_not_needed
         )

@@ -218,6 +218,7 @@ class Node:
                 self._header,
                 self._run_step,
                 folder if group is None else None,  # all ranks would have to load the moments in the same step
+                self._view,
             ),
             loads=self._loads,
             frozen=frozen,

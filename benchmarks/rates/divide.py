@@ -39,6 +39,8 @@ def cells() -> Iterator[tuple[str, Case]]:
         case = replace(ONE_MACHINE, optimizer=optimizer, fine_tuning=tunes, batches=STEPS[tunes], rate=rate)
         case = replace(case, speeds=(1,) * count, divide=True)
         yield f"{title} equal", case
+        if best and tunes and optimizer == "AdamW":
+            yield f"{title} interval-4", replace(case, interval=4)
         if count == 4 and (best or optimizer == "AdamW"):
             yield f"{title} unequal", replace(case, speeds=(1, 1, 0.5, 0.25))
             for steps in (4, 50):  # whole steps that an exchange takes
@@ -75,7 +77,7 @@ def divisions(folder: Path, pattern: str, *, whole: bool, most_steps: int) -> It
     store = Store(folder)
 
     def loss_ratio(case: Case) -> float:
-        alone = replace(case, speeds=(1,), cost=0.0, exchange_steps=Case.exchange_steps, divide=False)
+        alone = replace(case, speeds=(1,), cost=0.0, exchange_steps=Case.exchange_steps, interval=None, divide=False)
         return store.result(case)["loss"] / store.result(alone)["loss"]
 
     def figures(cases: list[Case]) -> dict[str, float]:

@@ -299,6 +299,12 @@ class GossipDriver:
         if step:
             self._schedule.stepped(step)
 
+    def exchange_early(self) -> bool:
+        """Start an exchange without waiting for a step; return False if this node starts none at present."""
+        if starts := self.steps_until_exchange is not None:
+            self._policy.post(Stepped(1))
+        return starts
+
     def _count(self, steps: float) -> None:
         """Count steps toward the next exchange. The policy hears of them only when one is due."""
         if due := self.frequency.stepped(steps):

@@ -21,8 +21,15 @@ MAX_LINES = 8
 class Divider:
     """The part of one node's steps."""
 
-    def __init__(self, run: Run, meter: GainMeter, choose: Callable[[Offer], int]) -> None:
-        """choose: returns the best part, given what the node's exchanges cost."""
+    def __init__(
+        self, run: Run, meter: GainMeter, choose: Callable[[Offer], int], exchange: Callable[[], bool]
+    ) -> None:
+        """Begin with whole steps.
+
+        choose: returns the best part, given what the node's exchanges cost.
+        exchange: starts an exchange without a step, and returns whether the node has a partner for that.
+        """
+        self._exchange, self._has_asked = exchange, False
         self._run, self._meter, self._choose = run, meter, choose
         self.shown = (0, 0)
         """The micro-batches in the script's present steps and in whole ones; zeros if they are the same."""
@@ -43,8 +50,11 @@ class Divider:
         own = min(whole, header.own_part or whole)
         header.divides, header.noise = meter.divides, meter.estimates.noise.of_gradient
         # Only an exchange shows how fast the link is, and whether the peer's version can divide.
-        may_divide = whole > 1 and meter.divides and meter.has_exchanged and not header.keeps_whole
-        nodes = meter.gain().nodes if may_divide else 1
+        # If the first one followed the first step, the second step would be whole, too.
+        may_divide = whole > 1 and meter.divides and not header.keeps_whole
+        if may_divide and not (meter.has_exchanged or self._has_asked):
+            self._has_asked = self._exchange()
+        nodes = meter.gain().nodes if may_divide and meter.has_exchanged else 1
         if nodes == 1:
             self._part = whole
         elif (whole, nodes) != self._chosen_for or now - self._chosen_at >= CHOOSE_EVERY_S:

@@ -123,10 +123,10 @@ class ScaledRate:
             parts |= scaler.ruled_out
         return parts
 
-    def warm_up(self, optimizers: Sequence[Optimizer], part: float) -> None:
-        """Multiply the learning rates of these optimizers by `part`, from 0 to 1, until the next call."""
+    def warm_up(self, optimizers: Sequence[Optimizer], part: float, factor: float = 1.0) -> None:
+        """Multiply the rates of these optimizers by `part`, and those of all by `factor`, until the next call."""
         for scaler in self.scalers:
-            scaler.warm_up = part if scaler.optimizer in optimizers else 1.0
+            scaler.warm_up = factor * (part if scaler.optimizer in optimizers else 1.0)
 
     def enable(self) -> None:
         """Scale the rates from the next step on, by hooks of their own. This is for optimizers without a node."""
@@ -199,7 +199,7 @@ class _Scaler:
         if self._own_rate.finds_step_length or self._writes_rate:
             return None
         self._factor, self._decay = self._rule.factor(self.optimizer), self._rule.decay(self.optimizer)
-        if self.warm_up < 1 and RuledOut.RATE not in self.ruled_out:
+        if self.warm_up != 1 and RuledOut.RATE not in self.ruled_out:
             self._factor *= self.warm_up
         self._groups = groups
         for outer in self._scalers:  # a wrapper and the optimizer inside it have the same groups, or copy their options

@@ -29,10 +29,15 @@ class FirstOfFour:
         self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
         self.meter = meter.GainMeter(self.run, swim, object)
         self.divider = Divider(
-            self.run, self.meter, Frequency(ExchangeConfig(), random.Random(0), self.meter).best_part
+            self.run, self.meter, Frequency(ExchangeConfig(), random.Random(0), self.meter).best_part, self.start
         )
+        self.started = 0
         self.header = Header(np.zeros(HEADER_BYTES, np.uint8))
         self.header.accumulation = self.header.own_part = 8
+
+    def start(self):
+        self.started += 1
+        return True
 
     def exchange(self, batch):
         self.meter.note(self.members[1].id, None, GainSignal(b"", 1.0, batch), 0)
@@ -45,7 +50,7 @@ async def test_the_gain_is_that_of_the_larger_step_while_the_part_changes(monkey
     monkeypatch.setattr(meter, "COUNT_EVERY_S", 0)
     monkeypatch.setattr(meter, "COUNT_S_PER_MEMBER", 0)
     node = FirstOfFour(RunState())
-    assert node.part() == 8
+    assert (node.part(), node.part(), node.started) == (8, 8, 1)
     node.exchange(1.0)
     assert (node.part(), node.meter.divisor) == (2, 1)
     node.header.own_part = 2

@@ -6,6 +6,7 @@ import torch
 from adpsgd_node.core.loop.passes import Ledger, Passes, Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
+from adpsgd_node.trainer.late_start import MakeUp
 from adpsgd_node.trainer.ranks.group import new_view
 from adpsgd_node.trainer.rate.divided import DividedRate
 
@@ -82,3 +83,15 @@ def test_counters_of_nodes_in_lockstep_do_not_run_ahead_of_what_was_learned():
         progress += 4 * (step(steps, 8) - extras.of_step(1, 0.25, progress))
         counter = max(counter + 1, progress - extras.unearned(Run(progress, 150), 4))
         assert counter <= learned + 1
+
+
+@pytest.mark.parametrize(("length", "gain", "made_up"), [(150, 1.0, 4), (150, 3.0, 0), (10_000, 1.0, 0), (0, 1.0, 0)])
+def test_a_node_makes_up_for_its_no_op_steps_only_in_a_short_run_without_gain(length, gain, made_up):
+    view = new_view()
+    view.weighted_samples, view.weighted_target, view.rate_factor = 2, length, gain
+    make_up, added = MakeUp(view), 0.0
+    for done in range(6, 150):
+        view.weighted_samples = done
+        added += make_up.factor(1.0) - 1
+    assert added == pytest.approx(made_up, abs=0.1)
+    assert make_up.is_over
