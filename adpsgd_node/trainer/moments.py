@@ -102,5 +102,7 @@ def _take(state: dict[str, Any], moment: torch.Tensor, step: float) -> None:
     """Put a peer's second moment of one parameter into its state, if the moment is sound and older than the own."""
     own = state[MOMENT]
     if state[STEP] < step <= MAX_STEP and bool(((moment >= 0) & moment.to(own.dtype).isfinite()).all()):
-        own.copy_(moment)
+        # A weight that has had no gradient on the peer has a second moment of 0 there. Adam would divide this node's
+        # own first moment by that, and make a huge step.
+        torch.maximum(own, moment.to(own), out=own)
         state[STEP].fill_(step)

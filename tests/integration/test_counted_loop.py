@@ -76,3 +76,36 @@ async def test_a_late_node_with_two_ranks_is_at_the_runs_step_and_saves_the_runs
     assert first == second == sorted(set(first))
     assert {100, 150, 200, 300} <= set(first)
     assert len([step for step in first if step < 150]) < 15
+
+
+STREAM = """
+import os, sys, time, torch
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(torch.randn(16 * 400, 8, generator=torch.Generator().manual_seed(0)))
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+for step, inputs in enumerate(torch.utils.data.DataLoader(Stream(), batch_size=16), 1):
+    (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    open(f"{sys.argv[1]}/{sys.argv[2]}.trains", "w").close()
+    while not all(os.path.exists(f"{sys.argv[1]}/{each}.trains") for each in "ab"):
+        time.sleep(0.02)
+    if step >= int(sys.argv[3]):
+        print("the last step")
+        break
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["400", "100000"])
+async def test_a_single_pass_over_a_stream_finishes_the_run(nodes: Nodes, limit: str) -> None:
+    (script := nodes.folder / "train.py").write_text(STREAM)
+    options, words = ("--auto", "--adascale", "--emulate-step-ms=20"), [str(script), str(nodes.folder)]
+    a = nodes.start("a", *options, script=[*words, "a", limit])
+    b = nodes.start("b", *options, script=[*words, "b", limit], seeds=[(await a.up()).self_member.address])
+    for node in (a, b):
+        assert await node.ended() == 0, node.text()
+        assert "training is finished" in node.text()
+    assert ("the last step" in a.text() + b.text()) == (limit == "400")

@@ -114,6 +114,18 @@ def test_with_the_moments_of_a_peer_the_steps_have_the_size_of_that_peers(tmp_pa
     assert not trainer.late.is_under_way
 
 
+def test_a_weight_without_any_gradient_on_the_peer_makes_no_huge_step(tmp_path: Path) -> None:
+    peer, trainer = Trainer(None, 0), Trainer(tmp_path, 100)
+    for _ in range(30):
+        peer.step(0.0)
+    peer.write_moments(tmp_path)
+    trainer.step()
+    trainer.step()
+    trainer.header.moments_fetched = 1
+    assert 0 < trainer.step(0.0) < 1
+    assert float(trainer.state["step"]) == 31
+
+
 def test_the_moments_travel_in_two_bytes_each(tmp_path: Path) -> None:
     assert load_file(donor().write_moments(tmp_path))["0.0.exp_avg_sq"].dtype is torch.bfloat16
 
