@@ -43,6 +43,8 @@ class Uses:
     """See `Graph.scheduling`."""
     other_powers: frozenset[ast.expr] = frozenset()
     """Each `a ** b` that is no part of the rate or the loss."""
+    pacing: frozenset[str] = frozenset()
+    """The keys of the counts whose growth since the last optimizer step decides when the next one comes."""
 
 
 def uses_in(graph: Graph, counters: Mapping[str, tuple[str, int]]) -> Uses:
@@ -53,8 +55,9 @@ def uses_in(graph: Graph, counters: Mapping[str, tuple[str, int]]) -> Uses:
     reader = _Reader(graph, counters)
     variables, powers = tuple(dict.fromkeys(reader.variables())), frozenset(reader.other_powers())
     carries = (*reader.carries(), *reader.thresholds())
+    pacing = frozenset(reader.pacing())
     graph.close()
-    return Uses(variables, carries, frozenset(graph.scheduling), powers)
+    return Uses(variables, carries, frozenset(graph.scheduling), powers, pacing)
 
 
 class _Reader:
@@ -113,6 +116,15 @@ class _Reader:
             is_plain = len(read) == 1 and all(test.term and not _selects(test) for test in tests)
             if is_plain and (counter := self._counting.get(read.pop())) is not None:
                 yield _key(counter), self._carry(one, counter, is_tested=False)
+
+    def pacing(self) -> Iterator[str]:
+        """Yield each count that a test before the optimizer step compares with a mark, which is set from that count."""
+        for test in self._graph.to_step:
+            read = {start.key for start in _starts(test)}
+            marks = [one for one in self._graph.assignments if one.key in read and test in one.path.tests()]
+            counts = {start.key for one in marks for value in one.data for start in _starts(value)}
+            counts = (counts & read) - {one.key for one in marks}
+            yield from (_key(one) for one in self._graph.assignments if one.key in counts)
 
     def other_powers(self) -> Iterator[ast.expr]:
         return (node for node, one in self._graph.powers.items() if one not in self._of_rate | self._of_loss)

@@ -22,6 +22,7 @@ from adpsgd_node.auto.counters.advice import Advice
 from adpsgd_node.auto.counters.carried import Carried
 from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Reading
+from adpsgd_node.auto.counters.pacing_index import PacingIndex
 from adpsgd_node.auto.counters.site import SCRIPT, SITES, Site
 from adpsgd_node.auto.counters.stack import Stack, waits_in
 from adpsgd_node.auto.micro_batches.dividing import Dividing
@@ -70,6 +71,8 @@ class CounterDriver(EpochDriver):
         self._main: Counter | None = None
         self._counters: dict[Site, Counter] = {}
         """The counters that follow the run, the main counter included."""
+        self._index: PacingIndex | None = None
+        """The index of the batches, if `--counter` names it, and it follows the run apart from these counters."""
         self._in_step: list[Site] = []
         """All sites that have proven to grow with the optimizer."""
         self._steps = self._unproven = 0
@@ -152,7 +155,10 @@ class CounterDriver(EpochDriver):
             if before != list(self._counters):
                 self._carried.read(stack, list(self._counters.values()), self._epochs.depth)
         self._measure_length(stack)
-        self._advice.read(stack, self._in_step, list(self._counters), self._carried.uses)
+        if self._index is not None:
+            self._index.counter.read(stack)
+        following = [*self._counters, *([self._index.site] if self._index else [])]
+        self._advice.read(stack, self._in_step, following, self._carried.uses)
 
     def pass_ended(self) -> None:
         self._advice.ask_for_epochs()
@@ -240,6 +246,11 @@ class CounterDriver(EpochDriver):
         if not stack.loops or (steps.passes.sizes and not self.loop.step_was_of_pass):
             return
         found = [self._counters.get(site) or Counter(site, stack, self._jumped) for site in sites]
+        for index in [one for one in found if one.site.key in self._carried.uses.pacing and self._counts_batches(one)]:
+            found.remove(index)
+            if index.site.named and self._index is None:
+                self._index = PacingIndex(index, self.loop)
+                self._advice.announce([index.site])
         if self._main not in found:
             ranked = [(rank, counter) for counter in found if (rank := self._rank(counter, stack)) is not None]
             if not ranked:
@@ -413,9 +424,13 @@ class CounterDriver(EpochDriver):
 
     def left_out(self, site: Site) -> int:
         """Return how many values a counter leaves out, which is about to take its next value."""
-        counter = self._counters[site]
         if not self._in_trainer():
             return 0
+        if self._index is not None and site is self._index.site:
+            return self._index.left_out()
+        if site.key in self._carried.uses.pacing and site.ticks < site.per_step:
+            return 0  # a jump before the last micro-batch would end the step early
+        counter = self._counters[site]
         self._note_visit(counter, False)
         begins_lap = counter.lap != site.laps
         # With a loader, the pass decides whether the first step of an epoch is a no-op.

@@ -49,7 +49,7 @@ def over(key: str, iterable: Any) -> Any:
     """Return what a `for` loop iterates over in place of `iterable`."""
     if is_compiling() or (site := SITES.get(key)) is None or site.retired:
         return iterable
-    numbering = numbering_of(iterable)
+    numbering = numbering_of(iterable, named=site.named)
     return iterable if numbering is None else iterate(site, iterable, numbering)
 
 

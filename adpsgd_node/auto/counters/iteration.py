@@ -35,10 +35,12 @@ class Numbering:
     """The `zip` or `enumerate`; None for another iterable."""
 
 
-def numbering_of(iterable: Any) -> Numbering | None:
+def numbering_of(iterable: Any, *, named: bool = False) -> Numbering | None:
     """Return how an iterable numbers its items, or None if it does not.
 
-    It does if it is a `range` or `itertools.count`, an `enumerate`, a `zip` with a range, or a bar of tqdm around one.
+    It does if it is a `range` or `itertools.count`, an `enumerate`, a `zip` with a range, or a progress bar around one.
+
+    named: whether `--counter` names the number. Then any object that holds an `enumerate` counts as a progress bar.
     """
     if type(iterable) in _NUMBERS:
         return Numbering(None, _length(iterable), reads_data=False)
@@ -48,7 +50,11 @@ def numbering_of(iterable: Any) -> Numbering | None:
         reads_data = type(iterable) is zip or not _has_numbers(parts[1])
         return Numbering(slot, min(lengths, default=None), reads_data, iterable)
     is_bar = any(kind.__module__.startswith("tqdm.") for kind in type(iterable).__mro__)
-    return numbering_of(vars(iterable).get("iterable")) if is_bar else None
+    if is_bar:
+        return numbering_of(vars(iterable).get("iterable"))
+    # Libraries have bars of their own. A jump takes no item from these, and only changes the number.
+    held = [one for one in getattr(iterable, "__dict__", {}).values() if type(one) is enumerate] if named else []
+    return Numbering(0, None, reads_data=True) if len(held) == 1 else None
 
 
 def _parts(iterator: Any) -> tuple[Any, ...]:
@@ -144,7 +150,7 @@ def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
             site.has_schedules = bool(schedules) or (slot is not None and not numbering.reads_data)
         for schedule in schedules:
             schedule.note(item)
-        value = item if slot is None else item[slot]
+        value = item if slot is None else item[slot] if type(item) is tuple else None
         if site.retired or type(value) is not int:
             yield item
             yield from items

@@ -58,7 +58,7 @@ class Site:
     """Whether the counter follows the run."""
     retired: bool = False
     """Whether the site has proven to be no counter of steps; see `BURST`."""
-    _ticks: int = 0
+    ticks: int = 0
     """Number of values since the last optimizer step."""
     _last_ticks: int = 0
     """Number of values before that step."""
@@ -94,11 +94,11 @@ class Site:
             self.first, self.laps, self.counted, self.owed = value, self.laps + 1, 0, 0
         elif not self.per_step:
             self.increment = value - before
-        if not self._ticks:
+        if not self.ticks:
             SCRIPT.sites.append(self)
             self._counts_epochs = SCRIPT.driver is not None and SCRIPT.driver.loop.is_between_epochs()
-        self._ticks += 1
-        if not self._ticks % BURST:
+        self.ticks += 1
+        if not self.ticks % BURST:
             now = time.monotonic()
             self.retired, self._burst_began = now - self._burst_began < BURST_S and not self.follows, now
         left_out = SCRIPT.driver.left_out(self) if self.follows and SCRIPT.driver else 0
@@ -111,8 +111,8 @@ class Site:
 
         left_out: the micro-batches that the step has left out, as it was divided.
         """
-        ticks = self._last_ticks = self._ticks + left_out * self.per_micro_batch
-        self.owed, self._ticks = self.owed + ticks - self._ticks, 0
+        ticks = self._last_ticks = self.ticks + left_out * self.per_micro_batch
+        self.owed, self.ticks = self.owed + ticks - self.ticks, 0
         # The values between two steps say nothing if a lap has begun among them, as in a loop over micro-batches.
         # And a counter of epochs grows with each step while the script skips epochs.
         steady = self.increment and self.laps == self._measured[2] and not self._counts_epochs

@@ -1,0 +1,64 @@
+"""A counter whose growth decides when the optimizer steps follows the run, and the steps keep their micro-batches."""
+
+from __future__ import annotations
+
+import pytest
+
+from support.counted_script import CountedScript, counted_scripts
+
+counted = pytest.fixture(counted_scripts)
+
+WARM_UP = """
+    class Bar:
+        def __init__(self, items):
+            self.items = items
+        def __iter__(self):
+            yield from self.items
+
+    mark, taken = -1, []
+    for epoch in range(3):
+        for i, batch in HEADER:
+            seen = i + 200 * epoch
+            wanted = min(4, 1 + seen // 100)
+            optimizer.param_groups[0]["lr"] = 1.0 + seen
+            backward()
+            taken.append(batch)
+            if seen - mark >= wanted:
+                note((script.header.global_samples, seen, len(taken), wanted))
+                update()
+                mark = seen
+                taken.clear()
+    """
+
+
+@pytest.mark.parametrize("header", ["enumerate(loader)", "Bar(enumerate(loader))"])
+def test_an_index_shows_the_runs_batch_while_the_accumulation_grows(counted: CountedScript, header: str) -> None:
+    counted.run(WARM_UP.replace("HEADER", header), samples=200, counter=("i",))
+    assert not counted.warnings
+    assert max(abs(run - seen) for run, seen, _, _ in counted.noted) <= 12
+    assert counted.noted[-1][1] > 580
+    # Only a new pass, or a jump to a higher accumulation, may change a step.
+    assert sum(taken != wanted for _, _, taken, wanted in counted.noted) <= 5
+
+
+def test_an_index_that_is_not_named_gets_the_advice(counted: CountedScript) -> None:
+    counted.run(WARM_UP.replace("HEADER", "Bar(enumerate(loader))"), samples=200)
+    assert [warning.endswith("--counter i") for warning in counted.warnings] == [True]
+
+
+def test_a_counter_that_ends_the_loop_jumps_at_the_last_micro_batch(counted: CountedScript) -> None:
+    source = """
+        mark, taken = -1, []
+        for n in range(800):
+            backward()
+            taken.append(n)
+            if n - mark >= 4:
+                update()
+                mark = n
+                note((len(taken), n))
+                taken.clear()
+        """
+    counted.run(source)
+    assert {taken for taken, _ in counted.noted} == {4}
+    assert counted.noted_after_finish == [(4, 799)]
+    assert counted.steps == pytest.approx(100, abs=2)
