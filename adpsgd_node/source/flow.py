@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import functools
 import inspect
 from collections.abc import Collection, Hashable, MutableSequence, Sequence
 from dataclasses import dataclass, field
@@ -144,6 +145,8 @@ class _Trace:
                 return self._block([*body, *orelse, *finalbody])
             case ast.Match(subject, cases):
                 return self._block(_as_branches(subject, cases))
+            case ast.Assign() | ast.AugAssign() if (branch := _as_branch(node)) is not None:
+                self._branch(branch, self._test(branch.test))
             case ast.Assign(targets, value):
                 result = self._value(value)
                 for target in targets:
@@ -366,10 +369,26 @@ class _Trace:
                 return power
             case ast.BinOp() | ast.UnaryOp() | ast.Compare() | ast.Tuple() | ast.List() | ast.Set():
                 return self._computed(node)
+            case ast.ListComp(item, [ast.comprehension(target, iterable, [])]):
+                return self._listed(item, target, self._value(iterable))
             case ast.Lambda():
                 return Value()
         inner = (one.iter if isinstance(one, ast.comprehension) else one for one in ast.iter_child_nodes(node))
         return Value(data=[self._value(one) for one in inner if isinstance(one, ast.expr)])
+
+    def _listed(self, item: ast.expr, target: ast.expr, iterable: Value) -> Value:
+        """Trace `[item for target in iterable]`, whose variables hide those of the function only meanwhile."""
+        names = [one.id for one in _targets(target) if isinstance(one, ast.Name)]
+        keys, items = list(map(self._call.key, names)), list[Value]()
+        hidden = {key: self._variables[key] for key in keys if key in self._variables}
+        for one in self._items(iterable) or [Value(data=[iterable])]:
+            parts = [one] if isinstance(target, ast.Name) else one.items or ()
+            self._variables.update(zip(keys, [*parts, *[Value(data=[one])] * len(keys)], strict=False))
+            items.append(self._value(item))
+            if self._expressions > MAX_EXPRESSIONS:
+                break
+        self._variables = {key: one for key, one in self._variables.items() if key not in keys} | hidden
+        return Value(data=items)
 
     def _test(self, node: ast.expr) -> Value:
         is_modulo = isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod)
@@ -558,6 +577,24 @@ def _targets(node: ast.expr) -> list[ast.expr]:
     if isinstance(node, ast.Tuple | ast.List):
         return [one for part in node.elts for one in _targets(part)]
     return [node] * is_variable(node)
+
+
+@functools.cache
+def _as_branch(node: ast.Assign | ast.AugAssign) -> ast.If | None:
+    """Return `if c: x = a` for a statement that mostly changes nothing, as `x = a if c else x`; else None."""
+    same = ast.unparse(node.targets[0]) if isinstance(node, ast.Assign) else None
+    neutral = [same] if same else ["0", "0.0"] if incremented(node) else ["1", "1.0"]
+    changing = copy.copy(node)
+    match node.value:
+        case ast.IfExp(test, body, orelse) if ast.unparse(orelse) in neutral:
+            changing.value = body
+        case ast.IfExp(test, body, orelse) if ast.unparse(body) in neutral:
+            changing.value, test = orelse, ast.UnaryOp(ast.Not(), test)
+        case ast.Call(ast.Attribute(table, "get"), [key, default]) if ast.unparse(default) in neutral:
+            changing.value, test = ast.Subscript(table, key), ast.Compare(key, [ast.In()], [table])
+        case _:
+            return None
+    return ast.copy_location(ast.If(test, [changing], []), node)
 
 
 def _as_branches(subject: ast.expr, cases: Sequence[ast.match_case]) -> list[ast.stmt]:

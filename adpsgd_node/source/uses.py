@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from adpsgd_node.core.loop.carry import Carry, Effect
 from adpsgd_node.source.graph import MAX_TERM, Assignment, Graph, Start, Value, reachable
 from adpsgd_node.source.syntax import called_name, incremented, key_of
+from adpsgd_node.source.values import UNKNOWN
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +170,9 @@ class _Reader:
         # The counter takes its value at its increment, so a statement after the increment belongs to the next step.
         is_later = counter is not None and counter not in graph.header and _runs_after(graph, one, counter)
         shift = self._counters[_key(counter)][1] if counter and is_later else 0
-        moves = any(start is not own for test in known for start in _starts(test))
+        # A flag that is set again and again changes only once.
+        is_set = is_tested and one.known is not UNKNOWN and one.known is graph.starts[one.key].present
+        moves = is_tested and not is_set and one.key not in self._counting
         runs = _function(_term(one.path, known, {}), graph.names, (own and own.term) or "_", shift)
         feeds_rate = one in self._of_rate
         may_be_data = not feeds_rate and isinstance(one.node, ast.Call)

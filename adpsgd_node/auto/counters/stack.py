@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from adpsgd_node.auto.counters.site import SITES, Site
 from adpsgd_node.core.loop.counter import Wait
@@ -15,7 +15,7 @@ from adpsgd_node.source.formula import as_numbers, formula_of
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.loops import end_value
 from adpsgd_node.source.scope import Exit, Test
-from adpsgd_node.source.syntax import Loop, key_of, last_name, reset, variables
+from adpsgd_node.source.syntax import Loop, key_of, last_name, reset, variables, walk
 from adpsgd_node.source.uses import Uses, uses_in
 from adpsgd_node.source.values import Namespace, is_optimizer, value_of
 
@@ -192,8 +192,20 @@ def waits_in(
         value = running.number(variable)
         if type(value) is int and abs(value - site.value) <= abs(site.increment):
             schedules = (running.scope.file, test.line) in scheduling
-            found |= _bound(test, variable, running.variables, value - site.value, schedules=schedules)
+            bound = _bound(test, variable, running.variables, value - site.value, schedules=schedules)
+            is_phase = test.modulo is None and _divides(test, variable)
+            found |= {key: _at_changes(wait, site.increment) if is_phase else wait for key, wait in bound.items()}
     return found
+
+
+def _divides(test: Test, variable: str) -> bool:
+    """Return whether a test divides the counter, and so holds for many values in a row: `step // 100 == phase`."""
+    sides = (one.left for one in walk([test.expression]) if isinstance(getattr(one, "op", 0), ast.FloorDiv | ast.Div))
+    return any(variable in variables(one) for one in sides)
+
+
+def _at_changes(wait: Wait, increment: int) -> Wait:
+    return replace(wait, holds=lambda value: wait.holds(value) != wait.holds(value - increment))
 
 
 def _bound(test: Test, variable: str, namespace: Namespace, offset: int, *, schedules: bool) -> Waits:

@@ -43,7 +43,7 @@ class Carry:
     line: int = 0
     feeds_rate: bool = True
     moves: bool = False
-    """Whether `runs` holds only until a statement has changed another variable, as for `if step >= next_cut:`."""
+    """Whether the statement changes when statements run, as `next_cut += 100` does for `if step >= next_cut:`."""
     may_be_data: bool = False
     """Whether it is a `next(x)` that feeds only the loss, and so usually takes a batch."""
 

@@ -38,7 +38,7 @@ class KEEPER:
         if NUMBER and not NUMBER % 35:
             self.FACTOR = self.FACTOR * 0.5
         return self.FACTOR
-HELD = KEEPER()
+HELD, PLAN, SETTER = KEEPER(), {33: 0.05, 66: 0.01}, lambda VALUE: APPLY(VALUE)
 """
 RULES = {
     "a function of the counter": "APPLY(COSINE(STEP)); RATE = GROUP['lr']",
@@ -58,6 +58,16 @@ RULES = {
     "a moving threshold": "if STEP >= CUT:\n    CUT += 35\n    GROUP['lr'] *= 0.5",
     "milestones in turn": "if STAGE < len(MARKS) and STEP >= MARKS[STAGE]:\n    STAGE += 1\nAPPLY(0.5 ** STAGE)",
     "a flag": "if STEP > 50 and not DONE:\n    DONE = True\n    GROUP['lr'] *= 0.1",
+    "a flag that ends a warm-up": "if not DONE: APPLY((STEP + 1) / 900)\nif STEP >= 90: DONE = True",
+    "a warm-up in a comprehension": "if STEP < 40: [EACH.update(lr=STEP + 1.0) for EACH in optimizer.param_groups]",
+    "a warm-up by numpy": "import numpy\nif STEP <= 40: APPLY(float(numpy.interp(STEP, [0, 40], [0.01, 0.2])))",
+    "a warm-up through a lambda": "if STEP < 40: SETTER(STEP + 1.0)",
+    "a change of the phase": "if STEP // 40 != STAGE:\n    STAGE = STEP // 40\n    GROUP['lr'] *= 0.5",
+    "a loop over milestones": "for MARK in MARKS:\n    if STEP == MARK: GROUP['lr'] *= 0.5",
+    "a table of milestones": "if STEP in PLAN: APPLY(PLAN[STEP])",
+    "a table with a default": "RATE = PLAN.get(STEP, RATE)\nAPPLY(RATE)",
+    "a factor that is mostly one": "GROUP['lr'] *= 0.5 if STEP % 30 == 29 else 1",
+    "a cut in one expression": "RATE = RATE / 2 if STEP % 30 == 29 else RATE\nAPPLY(RATE)",
     "a match": "match STEP:\n    case 33 | 66: GROUP['lr'] *= 0.5",
     "decay in each step": "RATE = max(RATE * 0.98, 0.01)\nAPPLY(RATE)",
     "decay after a threshold": "if STEP > 50:\n    for EACH in optimizer.param_groups: EACH['lr'] *= 0.98",
