@@ -79,9 +79,30 @@ def misuses(scope: Scope, variable: str, powers: frozenset[ast.expr]) -> Iterato
                 elif is_sum and periods.get(node) == ast.unparse(count):
                     yield node.lineno, "divides a sum by its period"
             case ast.BinOp(_, ast.Pow(), exponent) if variable in variables(exponent) and node in powers:
-                yield node.lineno, "takes it as an exponent"
+                # The correction of a smoothed loss soon becomes 1, so a log shows about the same number.
+                if not _is_only_shown(node, scope):
+                    yield node.lineno, "takes it as an exponent"
             case ast.Subscript(_, index, ast.Store()) if variable in variables(index):
                 yield node.lineno, "stores a value at that index"
+
+
+def _is_only_shown(value: ast.expr, scope: Scope) -> bool:
+    """Return whether a value, or the variable that gets it, is printed, and otherwise only put into records."""
+    nodes = list(walk(scope.node.body))
+    texts = (one for one in nodes if isinstance(one, ast.JoinedStr) or _is_print(one))
+    shown = {part for text in texts for part in ast.walk(text)}
+    recorded = {entry for one in nodes if isinstance(one, ast.Dict) for entry in one.values}
+    reads = {value}
+    for node in nodes:
+        match node:
+            case ast.Assign([ast.Name(name)], result) if value in ast.walk(result):
+                names = (one for one in ast.walk(scope.node) if isinstance(one, ast.Name))
+                reads = {one for one in names if one.id == name and isinstance(one.ctx, ast.Load)}
+    return not reads.isdisjoint(shown) and reads <= shown | recorded
+
+
+def _is_print(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and called_name(node) == "print"
 
 
 def saves(branch: Sequence[ast.stmt]) -> bool:

@@ -373,7 +373,7 @@ class TrainerHost:
         node.refresh()
         node.run_store.step_made(loop_time)
         node.session.samples.follow()
-        node.run_store.warn_without_target(loop_time)
+        node.run_store.warn_without_target(loop_time, node.training.progress()[0])
         # NONE: the script has detached from its node but still runs, or it copies the model before its first step
         resting = node.trainer_state is TrainerState.NONE
         if node.phase is Phase.TRAINING and node.session.algorithm.averages and resting != node.session.gossip.resting:

@@ -56,6 +56,8 @@ MAX_NAMED = 8
 """Most nodes named in a message."""
 SLACK_STEPS = 2
 """Steps by which each node may miss the run's target, as the nodes do not stop at the same moment."""
+NO_TARGET_AFTER_STEPS = 6
+"""Steps within which a script's counter gives the run its target, however long these take."""
 NO_TARGET_AFTER_S = 30.0
 """Seconds that a run may train without a target before a node warns: other nodes, which may set one, may still be
 loading their data."""
@@ -609,11 +611,11 @@ class RunStore:
             f"finished, start one of the other nodes{'' if newest is None else instead}"
         )
 
-    def warn_without_target(self, now: float) -> None:
+    def warn_without_target(self, now: float, steps: int) -> None:
         """Warn once if the run has trained for a while without a target; other nodes have time to set one."""
         if self._warn_no_target_at is None:
             self._warn_no_target_at = now + NO_TARGET_AFTER_S
-        if now < self._warn_no_target_at or self.target_samples:
+        if now < self._warn_no_target_at or steps < NO_TARGET_AFTER_STEPS or self.target_samples:
             return
         self._warn_no_target_at = math.inf
         self._log.warning(

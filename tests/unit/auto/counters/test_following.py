@@ -194,6 +194,7 @@ def test_other_counters_stay_the_nodes_own(counted: CountedScript) -> None:
         ("note(total / (n + 1))", "divides a sum by it"),
         ("if n % 20 == 0: note(total / 20)", "divides a sum by its period"),
         ("note(1 - 0.9 ** n)", "takes it as an exponent"),
+        ("bias = 1 - 0.9 ** n; print(bias); note(bias)", "takes it as an exponent"),
         ("losses[n] = 1", "stores a value at that index"),
     ],
 )
@@ -203,6 +204,13 @@ def test_a_line_that_takes_the_counter_for_the_nodes_steps_is_named(counted: Cou
     assert f"`{line}`" in warning
     assert f"train.py:5) {what}" in warning
     assert warning.endswith("--counter none")
+
+
+@pytest.mark.parametrize("line", ["print(1 - 0.9 ** n)", "x = 2 / (1 - 0.9 ** (n + 1)); note(f'{x}'); note({'x': x})"])
+def test_an_exponent_that_is_only_printed_gets_no_warning(counted: CountedScript, line: str) -> None:
+    counted.run(f"for n in range(50):\n    train()\n    {line}")
+    assert counted.steps < 30
+    assert not counted.warnings
 
 
 def test_a_typed_target_before_the_loops_end_leads_to_the_last_value(counted: CountedScript) -> None:

@@ -134,10 +134,12 @@ async def test_a_run_without_a_target_is_told_once_within_a_minute(
     keeper = keep(asking())
     keeper.begin(origin)
     for now in (100.0, 100.0 + 0.9 * NO_TARGET_AFTER_S):
-        keeper.warn_without_target(now)
+        keeper.warn_without_target(now, steps=50)
     assert not warnings(caplog), "a node that still loads may name one"
+    keeper.warn_without_target(159.0, steps=2)
+    assert not warnings(caplog), "a counter gives the target only after some steps"
     for now in (160.0, 161.0, 900.0):
-        keeper.warn_without_target(now)
+        keeper.warn_without_target(now, steps=50)
     (warning,) = warnings(caplog)
     assert "`adpsgd-node set --samples N`" in warning
 
@@ -148,9 +150,9 @@ async def test_a_run_that_got_its_target_in_time_has_no_such_warning(
     run = asking()
     keeper = keep(run)
     keeper.begin(Origin())
-    keeper.warn_without_target(100.0)
+    keeper.warn_without_target(100.0, steps=50)
     run.hear(run.state.with_target(4000))
-    keeper.warn_without_target(200.0)
+    keeper.warn_without_target(200.0, steps=50)
     assert not warnings(caplog)
 
 
