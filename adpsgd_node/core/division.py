@@ -61,6 +61,7 @@ def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval
         shorter = (offer.part / offer.whole + offer.optimizer_time) / (1 / divisor + offer.optimizer_time)
         then = replace(situation, divisor=divisor, cost=situation.cost * shorter)
         steps = max(interval if fixed else best_interval(then, estimates), link_steps * shorter)
+        steps = max(steps, estimates.interval.link_steps * divisor)
         return speed_at(then, estimates, steps) / (1 + divisor * offer.optimizer_time)
 
     speeds = {part: speed(part) for part in offer.parts()}

@@ -206,6 +206,14 @@ class Interval:
 
     def __init__(self) -> None:
         self.steps = 1.0
+        self.link_steps = 0.0
+        """The shortest interval that the link allows, in whole steps. Unlike `steps`, it holds for any divisor."""
+        self._exchanges = 0
+
+    def lasted(self, whole_steps: float) -> None:
+        """Add the duration of an exchange. In that time, a node can start one exchange, and answer another."""
+        self._exchanges += 1
+        self.link_steps += max(INTERVAL_ADAPTATION, 1 / self._exchanges) * (whole_steps / 2 - self.link_steps)
 
     def measure(self, steps: int) -> None:
         """Add the latest interval. Long ones move the estimate further, as there are few of them in a run."""
@@ -296,7 +304,7 @@ def divided(whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm:
     # Few models lie nearer to their mean, and an exchange removes more of their distance.
     drift = DIVIDED_DRIFT * (1 - 1 / whole.nodes) ** 2 * (interval_steps - 1)
     lost = (DIVIDED_LOSS * noise + drift) * noise**2
-    lost = min(1.0, max(lost, whole.outer_part))
+    lost = min(1.0, max(lost, _outer_part(interval_steps)))
     added = warm * (1 / (lost / whole.factor + (1 - lost) / ideal.factor) - whole.factor)
     # The cool-down gives up progress to remove noise, which pays only as far as the steps are noise.
     return replace(whole, factor=whole.factor + added, last_factor=1 + added * (1 - noise))
@@ -341,17 +349,19 @@ class Estimates:
         self, nodes: int, machines: float, *, outer_momentum: bool = True, divisor: float = 1.0, warm: float = 1.0
     ) -> Gain:
         """Return the gain for n, m and k. outer_momentum: as in `Gain.of`. warm: see `warmed_up`."""
+        # The measured interval follows a new divisor only after some exchanges, and is too short until then.
+        steps = max(self.interval.steps, self.interval.link_steps * divisor) if divisor > 1 else self.interval.steps
         of = functools.partial(
             Gain.of,
             nodes,
             machines,
             self.similarity.value,
-            self.interval.steps / divisor,
+            steps / divisor,
             oscillation=self.oscillation.value,
             trust=self.trust.value,
             outer_momentum=outer_momentum,
         )
-        return divided(of(), of(divisor=divisor), self.noise.value, self.interval.steps, warm) if divisor > 1 else of()
+        return divided(of(), of(divisor=divisor), self.noise.value, steps, warm) if divisor > 1 else of()
 
 
 class MeanSpeed:

@@ -194,6 +194,7 @@ class Exchange:
                 end.measured_step = step
             elif not end.measured_step and end.may_divide:  # the first choice of a part needs an interval
                 end.estimates.interval.measure(max(1, end.buffer.header.step - began))
+            end.estimates.interval.lasted((end.buffer.header.step - began) / end.divisor)
             end.choose()
 
 

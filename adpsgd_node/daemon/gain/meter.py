@@ -131,6 +131,7 @@ class GainMeter:
             self.estimates.similarity.hear(received.similarity)
         step = self._own_step()
         self._speed.exchanged(step)
+        self.estimates.interval.lasted(steps_during / self.divisor)
         measured = cosine(sent.change, received.change) if sent is not None else None
         if step <= self._measured_step:
             return

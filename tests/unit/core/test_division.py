@@ -57,6 +57,14 @@ def test_noise_and_rare_exchanges_cost_extra_samples():
     assert 1 == weights[0] > weights[1] > weights[2] > weights[3]
 
 
+def test_the_first_exchange_shows_what_the_link_allows_for_any_part():
+    found = estimates()
+    found.interval.lasted(4)
+    assert found.gain(4, 4, divisor=4) == estimates(interval=8).gain(4, 4, divisor=4)
+    found.interval.lasted(28)
+    assert part(4, found) == 8
+
+
 def test_the_first_cosine_gives_the_noise_of_a_whole_step():
     noise = Noise()
     noise.measure(3 / (3 + 4 * 1), 1, batch=1 / 4)  # a whole step has a signal of 3 and a noise of 1
