@@ -21,7 +21,6 @@ from programs.installation import Installer
 from programs.judge import faults
 from programs.page import PAGE, row, with_row
 from programs.training import Training
-
 from pythons.environment import Failure, Unavailable
 
 UNAVAILABLE = 3

@@ -24,8 +24,6 @@ class Program:
     last_file: str
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
-    true_warnings: tuple[str, ...] = ()
-    """Words of the warnings that are true of this program. Any other warning is a fault."""
 
     @property
     def package(self) -> str:

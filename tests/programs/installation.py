@@ -8,7 +8,6 @@ import sys
 from pathlib import Path
 
 from programs.catalog import Program
-
 from pythons.environment import Failure, Unavailable, copy_sources, run
 
 UV = "uv==0.14.0"

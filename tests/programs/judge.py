@@ -92,8 +92,7 @@ def faults(program: Program, result: Result) -> Iterator[str]:
         if not distance <= (MAX_DISTANCE_OF_AVERAGE if program.saves_average else 0):
             yield f"{program.last_file} of node {name} differs from the run's model by {distance:.1e} of its norm"
     for warning in result.warnings:
-        if not any(words in warning for words in program.true_warnings):
-            yield f"a node warns: {warning}"
+        yield f"a node warns: {warning}"
 
 
 def _wrong_rate(step: Step, alone: Machine) -> str:

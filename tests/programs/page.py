@@ -7,7 +7,6 @@ import shlex
 
 from programs.catalog import Program
 from programs.judge import Result
-
 from pythons.environment import ROOT
 
 PAGE = ROOT / "docs/reference/public-scripts.md"

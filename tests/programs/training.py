@@ -9,11 +9,11 @@ import shlex
 import shutil
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from programs.catalog import Program
 from programs.judge import Machine, Result, Step, shown_options, warnings_in
-
 from pythons.environment import Failure
 from pythons.node import InstalledNode
 
@@ -48,18 +48,18 @@ class Training:
 
     def compare(self) -> Result:
         """Train alone, and on two nodes without options. If the nodes show options, train once more with these."""
-        alone = self.alone()
-        nodes, progress = self.on_two_nodes("first", ())
-        if options := shown_options("".join(node.log() for node in nodes)):
-            nodes, progress = self.on_two_nodes("second", options)
-        return self.result(alone, nodes, progress, options)
-
-    def alone(self) -> Machine:
-        """Write the data, and train without a node."""
         prepared = self._machine("prepared", HERE / "scripts")
         if self._program.prepare:
             prepared.type(*shlex.split(self._program.prepare))
-        machine = self._machine("alone", prepared.home)
+        with ThreadPoolExecutor() as meanwhile:
+            alone = meanwhile.submit(self.alone)
+            nodes, progress = self.on_two_nodes("first", ())
+            if options := shown_options("".join(node.log() for node in nodes)):
+                nodes, progress = self.on_two_nodes("second", options)
+        return self.result(alone.result(), nodes, progress, options)
+
+    def alone(self) -> Machine:
+        machine = self._machine("alone", self._folder / "prepared")
         (machine.home / "node.log").write_text(machine.type(*shlex.split(self._program.command)))
         batches = _batches(machine)
         return self._observed(machine, lambda event: event["batches"] / batches)

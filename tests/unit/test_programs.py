@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 import pytest
+
 from programs.catalog import PROGRAMS
 from programs.judge import Machine, Result, Step, faults, shown_options, warnings_in
 from programs.page import BEGIN, END, row, with_row
