@@ -48,6 +48,8 @@ class EpochLoop:
         """Whether the outermost loop has no end in its header, as `while True` has none."""
         self.numbers_batches: Site | None = None
         """The inner loop of `batches = iter(loader)`, `for index in range(n): next(batches)`; None for other loops."""
+        self.ends_rounds = False
+        """Whether that inner loop is ended with its pass, as a `for` loop over the loader would be."""
         self.around_step: set[str] = set()
         """The keys of the loops around the optimizer step."""
         self.whole_training: str | None = None
@@ -81,6 +83,18 @@ class EpochLoop:
         if site is not None and site.length is not None and not site.reads_data:
             self._site = site
 
+    def note_main(self, main: Site) -> None:
+        """Note the main counter. Unless that is `numbers_batches`, no jump brings this index to the end of its pass."""
+        index, shape = self.numbers_batches, self._passes.shape
+        self.ends_rounds = index is not None and index is not main
+        if self.ends_rounds and index and shape and index.length == shape.length:
+            self.depth = 1
+
+    def end_round(self) -> None:
+        """Make the present value of `numbers_batches` the last of its lap, as the pass has only padding left."""
+        assert self.numbers_batches is not None, "see `ends_rounds`"
+        self.numbers_batches.length = self.numbers_batches.counted
+
     @property
     def rounds(self) -> int:
         """The rounds that the outermost loop has begun; 0 if it does not run over numbers."""
@@ -112,7 +126,8 @@ class EpochLoop:
         this = self.last_pass = passes.current
         if site is None or site.length is None or this is before or this is None:
             return
-        has_ended = before is None or before.exhausted or (index is not None and index.earlier_lap_was_whole)
+        has_ended = before is None or before.exhausted or (self.ends_rounds and before.prolonged)
+        has_ended |= index is not None and index.earlier_lap_was_whole
         is_whole = this.shape is not None and not this.shape.endless and has_ended
         if not is_whole or passes.trained != site.counted or site.laps > 1 or (self.depth is None and has_counter):
             self._site = self.epochs = None

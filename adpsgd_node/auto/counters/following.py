@@ -132,6 +132,8 @@ class CounterDriver(EpochDriver):
             self._note_visit(main, main.is_visited_by_all or not main.steps_left(main.ends[0]))
         index = main.site if main is not None and self._counts_batches(main) else None
         self._epochs.after_step(index, has_counter=main is not None)
+        if self._epochs.ends_rounds and self.loop.pass_is_prolonged and not self.loop.run().ended:
+            self._epochs.end_round()
         self._propose_target()
         if main is None and self._unproven < PROBATION:
             self._unproven += not self.loop.steps.skipping(self.loop.run())
@@ -289,6 +291,7 @@ class CounterDriver(EpochDriver):
             earlier.follows = False
         self._counters.clear()
         loop.count_by_steps()
+        self._epochs.note_main(site)
         if self._epochs.depth is None:
             self.counts_steps = True
             loop.set_meaning(Meaning.LIKELY_REFERENCE, has_epoch_limit=False)
@@ -470,7 +473,7 @@ class CounterDriver(EpochDriver):
         length = min(filter(None, (now.length, self._length)), default=0)
         is_over = run.ended or loop.steps.detached
         goal, most = now.done, FAR
-        if is_over or loop.pass_is_prolonged:
+        if is_over or (loop.pass_is_prolonged and not self._epochs.ends_rounds):
             goal = FAR if main.ends else max(goal, length - 1)
         elif loop.steps.skipping(run):  # each further epoch that is skipped has a step, too
             most = loop.steps.steps_at((loop.passes.epoch + 1) * loop.epoch_samples) - position
@@ -528,7 +531,7 @@ class CounterDriver(EpochDriver):
                 raise SystemExit(0)
         # Before the first step of a lap, the prolonged pass is still that of the epoch before.
         is_new_lap = self._main is not None and self._main.lap != self._main.site.laps
-        if flags or (loop.pass_is_prolonged and not is_new_lap):
+        if flags or (loop.pass_is_prolonged and not (is_new_lap or self._epochs.ends_rounds)):
             loop.skip_step(catching_up=flags == _NO_OP)
 
     def prolongs(self) -> bool:

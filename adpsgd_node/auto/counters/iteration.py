@@ -156,7 +156,8 @@ def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
             yield from items
             return
         while True:
-            if ahead and site.length is not None and site.counted >= site.length:
+            is_cut = site.length != numbering.length and not numbering.reads_data  # by `EpochLoop.end_round`
+            if (ahead or is_cut) and site.length is not None and site.counted >= site.length:
                 return
             left_out = site.count(value + ahead * site.increment)
             if numbering.reads_data or not 0 <= left_out <= MAX_REPEATS or ahead < 0:

@@ -131,6 +131,26 @@ def test_next_has_a_batch_for_each_number_below_the_length_of_the_loader(counted
     assert counted.steps == pytest.approx((80 - before) / 2, abs=2)
 
 
+@pytest.mark.parametrize(("before", "limit"), [(0, 70), (30, 70), (50, 70), (0, 1000), (50, 1000)])
+def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted: CountedScript, before: int, limit: int) -> None:
+    source = f"""
+        n = 0
+        for epoch in range(4):
+            batches = iter(loader)
+            for index in range(len(loader)):
+                next(batches)
+                train()
+                n += 1
+                if n >= {limit}: break
+            note(n)
+        """
+    counted.run(source, samples=20, before=before)
+    assert counted.target == min(80, limit)
+    assert counted.noted[2] == pytest.approx(60, abs=3)
+    assert counted.steps == pytest.approx((counted.target - before) / 2, abs=2)
+    assert len(counted.noted_after_finish) == 1
+
+
 LIBRARIES = {
     "for": "for done in range(1, count + 1):\n{}",
     "while": "while done < count:\n{}\n        done += 1",
