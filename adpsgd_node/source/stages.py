@@ -22,6 +22,7 @@ def trains_again(frames: Sequence[Running]) -> bool:
     search = _Search(frames)
     for running in frames:
         loops = running.loops
+        search.callers.add(running.scope.node)
         if running.scope.file in SOURCES:
             if not loops and any(_repeats_call(one, running.line) for one in walk([running.statement])):
                 return True
@@ -51,6 +52,8 @@ class _Search:
 
     def __init__(self, frames: Sequence[Running]) -> None:
         self._running = {one.scope.node for one in frames}
+        self.callers: set[ast.AST] = set()
+        """The functions that are still running when the statements run."""
         self._seen: set[tuple[Function, bool]] = set()
 
     def trains(self, statements: Sequence[ast.stmt], namespace: Namespace, *, in_loop: bool) -> bool:
@@ -66,7 +69,7 @@ class _Search:
                 owner, *given = (value_of(one, namespace) for one in (call.func.value, *call.args))
                 if any(map(is_optimizer, [owner, *given])) or (owner is UNKNOWN and (has_backward or not given)):
                     return True
-            for function, inner in _functions(call, namespace):
+            for function, inner in _functions(call, namespace, self.callers):
                 if function in self._running:
                     return True
                 if inner is not None and (function, repeats) not in self._seen:
@@ -80,14 +83,21 @@ class _Search:
         return type(function) is FunctionType and function_at(function.__code__) in self._running
 
 
-def _functions(call: ast.Call, namespace: Namespace) -> Iterator[tuple[Function, Namespace | None]]:
-    """Yield the functions that a call may run or pass on, each with its variables; these are None for a library's."""
+def _functions(
+    call: ast.Call, namespace: Namespace, callers: set[ast.AST]
+) -> Iterator[tuple[Function, Namespace | None]]:
+    """Yield the functions that a call may run or pass on, each with its variables; these are None for a library's.
+
+    One of its own `callers` is passed on only to be inspected, as for its arguments: running it would be a recursion.
+    """
     given = [value_of(one, namespace) for one in call.args]
     if (called := value_of(call.func, namespace)) is UNKNOWN and not _may_set_mode(call):
         yield from ((one, {}) for one in _functions_in(tuple(SOURCES)).get(called_name(call), ()))
     for one in (called, *filter(is_own, given)):
         function, bound, _ = unwrapped(one)
         if type(function) is FunctionType and (source := function_at(function.__code__)) is not None:
+            if one is not called and source in callers:
+                continue
             names = function.__code__.co_varnames
             own = dict.fromkeys(names, UNKNOWN) | dict(zip(names, [*bound, *given] * (one is called), strict=False))
             yield source, outer_variables(function).new_child(own) if is_own(function) else None
