@@ -77,7 +77,7 @@ class GainChoice:
     @property
     def wants_division(self) -> bool:
         """Whether a run with the gain that this node starts divides the script's steps."""
-        return bool(self._divide)
+        return self._is_default if self._divide is None else self._divide
 
     def update(self, meter: GainMeter, *, averages: bool) -> None:
         """Log what has changed. Call it after the script's steps. averages: whether the algorithm averages models."""
