@@ -69,6 +69,8 @@ CAVEATS = (
         ),
         lambda _: {"last file"},
     ),
+    # To cause its overflows, the script multiplies its loss by a factor that depends on its own count of steps.
+    Caveat("computes a part of its loss from", lambda habits: bool(habits.overflows), lambda _: set()),
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
         r"len\(loader\)",
