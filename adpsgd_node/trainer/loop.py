@@ -40,7 +40,6 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
-from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
@@ -113,7 +112,9 @@ class Loop:
     `stepped` for each round of optimizer steps.
     """
 
-    def __init__(self, training: Training, host: LoopHost, restored: Restored) -> None:
+    def __init__(
+        self, training: Training, host: LoopHost, restored: Restored, first_driver: Callable[[Loop], LoopDriver]
+    ) -> None:
         assigned = host.source.assigned
         ledger = Ledger(
             use=assigned.use if assigned else _nothing,
@@ -128,7 +129,7 @@ class Loop:
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
-        self.driver: LoopDriver = EpochDriver(self)
+        self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""
         self.listener: LoopListener | None = None
         self.check = StepCheck(self.steps, self.run, self.nodes, self.driver)

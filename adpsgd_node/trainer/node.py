@@ -44,6 +44,7 @@ from adpsgd_node.trainer.data.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.drivers.numbered_steps import NumberedSteps
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
@@ -116,7 +117,7 @@ class Node:
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
         """
         self._run = RunReader(self._header, self._view, self._ended)
-        self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored())
+        self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored(), EpochDriver)
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
         context = StepContext(

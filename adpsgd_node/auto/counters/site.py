@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from adpsgd_node.auto.counters.following import CounterDriver
+from types import FrameType
+from typing import Protocol
 
 BURST = 4096
 BURST_S = 0.1
@@ -96,7 +95,7 @@ class Site:
             self.increment = value - before
         if not self.ticks:
             SCRIPT.sites.append(self)
-            self._counts_epochs = SCRIPT.driver is not None and SCRIPT.driver.loop.is_between_epochs()
+            self._counts_epochs = SCRIPT.driver is not None and SCRIPT.driver.is_between_epochs()
         self.ticks += 1
         if not self.ticks % BURST:
             now = time.monotonic()
@@ -126,13 +125,27 @@ class Site:
         return changed
 
 
+class Driver(Protocol):
+    """What rewritten code calls of `following.CounterDriver`, which cannot be imported before torch."""
+
+    is_between_epochs: Callable[[], bool]
+
+    def left_out(self, site: Site) -> int: ...
+
+    def read_called(self, frame: FrameType) -> None: ...
+
+    def is_repeating(self, key: str) -> bool: ...
+
+    def left(self, key: str) -> None: ...
+
+
 @dataclass(slots=True)
 class ScriptState:
     """What rewritten code shares with the node."""
 
     sites: list[Site] = field(default_factory=list)
     """The sites that have counted since the last optimizer step."""
-    driver: CounterDriver | None = None
+    driver: Driver | None = None
     """None until the script has joined."""
 
 

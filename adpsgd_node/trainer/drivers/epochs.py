@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from adpsgd_node.source.loops import Epochs, epochs_of_loop
-from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.drivers.base import BaseDriver
 
 
-class EpochDriver(LoopDriver):
+class EpochDriver(BaseDriver):
     """The driver that each loop has at first. It infers where a script has resumed from a checkpoint of its own."""
 
     def first_epoch(self, size: int, shown: int, *, jumps: bool) -> tuple[int, bool]:

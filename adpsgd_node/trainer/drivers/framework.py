@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from adpsgd_node.trainer.drivers.driver import LoopDriver
-
-if TYPE_CHECKING:
-    from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.drivers.base import BaseDriver
+from adpsgd_node.trainer.loop import Loop
 
 
-class TrainerDriver(LoopDriver):
+class TrainerDriver(BaseDriver):
     """Takes a framework's word for where the training begins and ends."""
 
     by_framework = True

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
-
-if TYPE_CHECKING:
-    from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.loop import Loop
 
 
 class NumberedSteps(EpochDriver):

@@ -1,0 +1,99 @@
+"""Act on the run for every driver: begin it at a position, give it a target, and finish the node."""
+
+from __future__ import annotations
+
+import functools
+
+from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.drivers.own_checkpoint import Position, ask_to_begin
+from adpsgd_node.trainer.loop import Loop
+
+MEASURED_STEPS = 8
+"""Steps after which `--steps` is converted to samples at the latest, even if no two steps in a row had the same size.
+"""
+REFERENCE_STEPS = 50
+"""Steps for which a node that has copied its model waits for the reference batch, before it converts `--steps`."""
+READ_PART = 0.9
+"""Part of the target that the samples of a stream must reach for its end to be the run's. News of the rest is late."""
+
+
+class BaseDriver(LoopDriver):
+    """What the drivers of all kinds of loop share."""
+
+    def __init__(self, loop: Loop) -> None:
+        super().__init__()
+        self.loop, self.is_between_epochs = loop, loop.is_between_epochs
+        self.target_is_open = loop.host.target_steps > 0
+
+    def begin_at(self, samples: int, left: int = 0) -> None:
+        loop = self.loop
+        host = loop.host
+        if samples <= 0 or loop.steps.detached or not host.stops_alone:
+            return
+        position = Position(loop.steps.steps_at(samples), samples, loop.epoch_samples, left)
+
+        def ask() -> None:
+            if host.header.samples <= loop.steps.samples:  # else the checkpoint may be of this run's earlier script
+                ask_to_begin(host.header, position, functools.partial(host.count, 0))
+
+        host.source.relay((loop.passes.trained, -1), ask)  # rank 0 asks, and shows all ranks the run's progress
+        loop.rates.run_began()
+
+    def update_target(self) -> None:
+        """Convert `--steps` to samples, once the usual size of a step is known.
+
+        The run keeps the first target that it gets. A first step may be short, or long if a `GradScaler` has skipped a
+        step after an overflow.
+        """
+        steps, count = self.loop.steps, self.loop.host.target_steps
+        is_known = steps.passes.step_size_is_known or (steps.batch_size and not steps.passes.sizes)
+        if is_known or steps.made >= min(count, MEASURED_STEPS):
+            self.target_is_open = self._awaits_reference()
+            self._set_target(steps.place(count, self.loop.run(), steps.ratio)[1])
+
+    def _set_target(self, samples: int) -> None:
+        """Tell the daemon the script's target in samples, if it has changed; 0 withdraws it."""
+        host = self.loop.host
+        if not self.loop.steps.detached and host.header.script_target != samples and not self._awaits_reference():
+            host.header.script_target = samples
+            host.count(0)  # wakes the daemon
+
+    def _awaits_reference(self) -> bool:
+        """Return whether `--steps` must not be converted yet, as the run keeps the first target that it gets."""
+        loop = self.loop
+        is_early = loop.steps.made < min(loop.host.target_steps, REFERENCE_STEPS)
+        return is_early and loop.has_donor and loop.follows_counters and loop.own_batch.lacks_reference
+
+    @property
+    def last_pass_has_ended(self) -> bool:
+        loop = self.loop
+        if (this := loop.passes.current) is None or not this.exhausted:
+            return False
+        run = loop.run()
+        if run.ended or this.shape is None or loop.steps.least_weight < 1:  # such a pass is less than an epoch
+            return run.ended
+        return 0 < run.target <= (this.epoch + 1) * this.shape.size
+
+    def has_read_its_stream(self) -> bool:
+        """Return whether the script's stream has ended, and the nodes have trained as much as one machine would.
+
+        The run's progress may still be short of its target, as the gain has counted on extra samples.
+        """
+        this = self.loop.passes.current
+        return this is not None and this.shape is None and this.exhausted and self._lacks_only_extra_samples()
+
+    def _lacks_only_extra_samples(self) -> bool:
+        run = self.loop.run()
+        return run.extra > 0 and run.progress + run.extra >= READ_PART * run.target > 0
+
+    def loop_ended(self) -> None:
+        if self.has_read_its_stream() and not self.loop.run().ended:
+            self.loop.host.vote_to_end()
+
+    def finish(self) -> bool:
+        if self.loop.steps.detached:
+            return False
+        if self.loop.listener is not None:
+            self.loop.listener.before_finish()
+        self.loop.host.finish()
+        return True
