@@ -68,9 +68,10 @@ class Uses:
         self._once = set(walk(candidate.once))
         self._each = [one for one in walk(region.body) if one not in self._once]
         """The nodes that run for each micro-batch."""
-        self._increments = [(ast.unparse(found[0]), found[1]) for one in self._each if (found := incremented(one))]
         self._indices = self._find_indices()
         """For each index, and each variable that is an index plus a constant, that index."""
+        regular = filter(self._is_regular, statements_of(region.body))
+        self._increments = [(ast.unparse(found[0]), found[1]) for one in regular if (found := incremented(one))]
         self._backwards = [one for one in self._simple(self._each) if source.calls([one], "backward")]
         self._of_loss = self._find_inputs_of_loss()
         self._divisions = list(_divisions_in(candidate.scope.body))
@@ -103,7 +104,11 @@ class Uses:
 
     def _find_indices(self) -> dict[str, str]:
         candidate, region = self._candidate, self._candidate.region
-        names = [name for name, amount in self._increments if getattr(amount, "value", None) == 1]
+        # A count under a condition may be one of steps, or of errors, unless the gate tests it.
+        direct, of_gate = set(statements_of(region.body, branches=False)), variables(candidate.mark)
+        ones = [(one, found[0]) for one in self._each if (found := incremented(one)) and ast.unparse(found[1]) == "1"]
+        names = [name for one, count in ones if (name := ast.unparse(count)) in of_gate or one in direct]
+        names = [name for name in names if name not in self._falling()]
         if isinstance(region, ast.For):
             header = {called_name(one) for one in ast.walk(region.iter) if isinstance(one, ast.Call)}
             names += variables(region.target)[: not header.isdisjoint(("range", "trange", "enumerate", "count"))]
@@ -118,6 +123,11 @@ class Uses:
                 for term in set(_terms(node.value)) & set(indices):
                     indices.setdefault(ast.unparse(node.targets[0]), indices[term])
         return indices
+
+    def _falling(self) -> list[str]:
+        """Return the variables that count down, and so are no indices."""
+        counting = (one for one in self._each if incremented(one))
+        return assigned(one for one in counting if any(isinstance(part, ast.Sub) for part in ast.walk(one)))
 
     def _index_of(self, expression: ast.AST) -> str:
         """Return the index to which an expression adds a constant; empty if there is none."""
@@ -177,6 +187,16 @@ class Uses:
         return index is not None and self.restarts_in_each_step(index)
 
     # Sums
+
+    def _is_regular(self, statement: ast.stmt) -> bool:
+        """Return whether a statement runs for any micro-batch alike, and not once in a step or in a period."""
+        region = self._candidate.region
+        for node in takewhile(lambda one: one is not region, self._source.above(statement)):
+            if isinstance(node, ast.If) and not self._source.calls([node], "backward"):
+                nodes = with_definitions(node.test, region.body)
+                if self._tests_position(node.test) or any(is_modulo(one) or self._index_of(one) for one in nodes):
+                    return False
+        return statement not in self._once
 
     def _find_inputs_of_loss(self) -> set[str]:
         """Return the variables from which a micro-batch's backward pass is computed, and not only switched on."""

@@ -222,6 +222,8 @@ class CounterDriver(EpochDriver):
         is_done = run.ended or self.last_pass_has_ended or self.has_read_its_stream()
         if is_last and (is_done or not run.target or epochs.has_rounds_left()):
             self.finish()
+        if loop.steps.detached and key in epochs.around_step:
+            self._dividing.close()
         if (is_last or key == self._final_loop) and loop.steps.detached and self._left_at is None:
             self._left_at = self._steps
 
@@ -526,6 +528,7 @@ class CounterDriver(EpochDriver):
             self._dividing.is_suspended, flags = bool(flags & _STUCK), flags & ~_STUCK
         if flags & _FINISH:
             self.finish()
+            self._dividing.complete_loop()
             if self._is_endless and self._position >= loop.counter_step().done + STEPS_BEYOND:
                 self._advice.ends_loop()
                 raise SystemExit(0)

@@ -66,6 +66,11 @@ class Dividing:
         if self._window is not None:
             self._window.next_part = 0
 
+    def complete_loop(self) -> None:
+        """Give the loop's steps after the node's finish all micro-batches, wherever its own index has got to."""
+        if (window := self._window) is not None and window.part:
+            window.next_part = window.whole
+
     def _confirm(self, windows: list[Window], backwards: int) -> None:
         """Offer the loop that has made the last step, or give up after some steps, and say why."""
         loop = self._loop

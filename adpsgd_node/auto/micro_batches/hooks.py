@@ -66,7 +66,7 @@ def index(use: tuple[str, int, str, bool], value: Any, operand: Any, wanted: Any
     """Return what the script is to use in place of `operand`; see `Window.shown`.
 
     use: the loop's key, the number of this use, the name of the index, and whether this is the gate.
-    value: the value of the index, from which the operand is computed.
+    value: the value of the index, from which the operand is computed; None if it is not known.
     """
     key, number, name, is_gate = use
     if (window := _window(key)) is None or window.is_idle:
@@ -76,9 +76,8 @@ def index(use: tuple[str, int, str, bool], value: Any, operand: Any, wanted: Any
     if is_gate:
         window.number = modulus or wanted
     counter = window.indices[name]
-    if value < counter.value:
-        counter.began_at = window.left_out
-    counter.value = value
+    if type(value) is int:
+        counter.began_at, counter.value = window.left_out if value < counter.value else counter.began_at, value
     wanted = None if wanted is None else int(wanted)
     return window.shown(number, counter, operand, int(modulus), wanted, is_gate=is_gate)
 

@@ -20,7 +20,7 @@ from adpsgd_node.auto.micro_batches import hooks
 from adpsgd_node.auto.micro_batches.window import WINDOWS, Index, Window
 from adpsgd_node.source.accumulation import Candidate, Form, ModuleSource, candidates_in
 from adpsgd_node.source.micro_batch_uses import Uses
-from adpsgd_node.source.syntax import Function, add_import, key_of, located
+from adpsgd_node.source.syntax import Function, add_import, key_of, located, variables
 
 _HOOKS = "__parts__"
 
@@ -74,7 +74,9 @@ class MicroBatchRewriter(ast.NodeTransformer):
             restarts = uses.restarts_in_each_step(use.index)
             is_argument = isinstance(region, Function) and use.index in (one.arg for one in region.args.args)
             window.indices[use.index] = Index(restarts=restarts, is_argument=is_argument)
-            value = ast.parse(use.index, mode="eval").body
+            # After a loop without any round, only the operand itself is sure to exist.
+            is_set = use.operand.lineno <= region.end_lineno or use.index in variables(use.operand)
+            value = ast.parse(use.index if is_set else "None", mode="eval").body
             for node in ast.walk(value):
                 ast.copy_location(node, use.operand)
             before = [(key, number, use.index, use.is_gate), value]

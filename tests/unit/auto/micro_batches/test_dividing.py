@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.model_buffer.header import DataParallelRank
 from support.accumulating_script import LOSS, PARTS, AccumulatingScript, accumulating_scripts
 
 accumulating = pytest.fixture(accumulating_scripts)
@@ -140,6 +142,26 @@ MEANS = {
                 with torch.set_grad_enabled(learns):
                     total, count = one_pass(learns)
                 note(total / count)
+        """,
+    "validation and a count of steps in other branches": """
+        step = total = 0
+        for epoch in range(2):
+            for i, batch in enumerate(loader, 1):
+                loss = loss_of(batch) / n
+                loss.backward()
+                total += loss.item()
+                if i % n == 0:
+                    optimizer.step()
+                    note(total)
+                    total = 0
+                if i % n == 0:
+                    step += 1
+                    assert (step % 5 == 0) == (str(step)[-1] in "05")
+                    held_out = 0
+                    for row in (1, 2):
+                        held_out += loss_of(row).item()
+                    note(held_out / 2)
+                if step >= 45: break
         """,
     "accelerate": """
         from accelerate import Accelerator
@@ -313,3 +335,36 @@ def test_steps_are_whole_again_once_the_script_changes_its_number(accumulating) 
 def test_a_node_that_is_alone_makes_the_scripts_own_steps(accumulating) -> None:
     accumulating.run(MEANS["modulo"], samples=19, others=0, parts=[8])
     assert accumulating.steps == [[0.125] * 8, [0.125] * 8, [0.125] * 3] * 2
+
+
+def test_a_step_that_a_scaler_skips_leaves_the_next_ones_as_they_are(accumulating) -> None:
+    source = """
+        tries = []
+        for i in range(40 * n):
+            (loss_of() / n).backward()
+            if (i + 1) % n == 0:
+                tries.append(i)
+                if len(tries) != 10: optimizer.step()
+        """
+    tries = accumulating.run(source, parts=[2], others=3, batch_size=8)["tries"]
+    assert accumulating.steps[8:11] == [[0.5] * 2, [0.5] * 4, [0.5] * 2]
+    assert {i % 8 for i in tries[11:]} == {7}
+
+
+def test_a_counter_that_can_repeat_no_value_does_not_end_the_run_early(accumulating) -> None:
+    source = inner("(loss_of() / n).backward()", after="if step in range(60): note(step)")
+    accumulating.run(source, parts=[1], others=1, batch_size=8)
+    assert accumulating.counted.noted == list(range(60))
+    assert 2 * sum(map(len, accumulating.steps)) >= (60 - 7) * 8
+
+
+def test_a_script_that_calls_join_asks_for_its_micro_batches(accumulating) -> None:
+    script, counts = accumulating.counted.script, []
+    node, script.others = script.join(place=DataParallelRank(0, 2), batch_size=8), 1
+    script.header.part = 2
+    for _ in node.steps(30):
+        counts.append(node.micro_batches(8))
+        script.train([0] * counts[-1], counts[-1])
+    assert counts == [2] * 58 + [8]
+    with pytest.raises(ConfigError, match="1 or more"):
+        node.micro_batches(0)
