@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from oracle.drawing import draw, draw_0_3, draw_respelled
+from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled
 from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.trial import run
@@ -41,6 +41,13 @@ async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
 async def test_a_script_follows_the_weighted_progress_of_adascale(nodes: Nodes, seed: int) -> None:
     trial = await run(draw(seed), nodes, adascale=True)
+    assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", slices(100, at_once=1, always=4))
+async def test_a_script_whose_steps_are_divided_agrees_with_one_machine(nodes: Nodes, seed: int) -> None:
+    trial = await run(draw_divided(seed), nodes, adascale=True)
     assert not judge(trial).wrong, f"{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
 
 

@@ -22,7 +22,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from oracle.drawing import draw, draw_0_3, draw_respelled, kind_of
+from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled, kind_of
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.script import source
@@ -46,6 +46,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
     parser.add_argument("--adascale", action="store_true", help="let the run weight its samples")
+    parser.add_argument("--divided", action="store_true", help="draw scripts whose steps the nodes divide")
     parser.add_argument("--commit", help="run this commit's nodes")
     parser.add_argument("--at-once", type=int, default=6, help="scripts side by side; they mostly sleep")
     parser.add_argument("--folder", type=Path, help="for the results, and the files of wrong scripts")
@@ -58,6 +59,8 @@ def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
     seeds = given.only or range(given.first, given.first + given.seeds)
     if given.faults:
         return FAULTS
+    if given.divided:
+        return {f"seed {seed} divided": draw_divided(seed) for seed in seeds}
     if given.of_0_3:
         return {f"seed {seed} of 0.3": draw_0_3(seed) for seed in seeds}
     if given.as_drawn:
@@ -106,7 +109,7 @@ async def main() -> int:
             folder.mkdir()
             async with node_group(folder) as nodes:
                 try:
-                    verdict = judge(await run(habits, nodes, program, adascale=given.adascale))
+                    verdict = judge(await run(habits, nodes, program, adascale=given.adascale or habits.divides))
                 except (AssertionError, TimeoutError) as error:
                     verdict = Verdict(wrong=[str(error).partition("\n")[0] or repr(error)])
         outcomes[name] = verdict.outcome

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 
 from oracle.counted import SINGLE
 from oracle.habits import FRAMEWORKS
@@ -41,7 +41,7 @@ def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]
     ends = {name: [note for note in trial.nodes[name] if note["kind"] != "end"] for name in refused}
     trial = replace(trial, nodes=trial.nodes | ends)
     checks = (_agreement, _amount, _sharing, _samples, _order, _rates, _passes, _random_numbers)
-    checks += (_data, _buffers, _reports, _counter)
+    checks += (_data, _buffers, _reports, _counter, _division)
     return [difference for check in checks for difference in check(trial)]
 
 
@@ -218,11 +218,12 @@ def _rates(trial: Trial) -> Iterator[Difference]:
 def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
     rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
     window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
-    for number, rate in enumerate(rates):
-        at = number * len(expected) // len(rates)
+    *numbers, count = _whole_steps_before(trial)
+    for number, rate in zip(numbers, rates, strict=True):
+        at = min(number * len(expected) // count, len(expected) - 1)
         first = last = at
         if _extra_part(trial):  # each step so far, and each one to come, counts between a half and one
-            left = len(rates) - number
+            left = count - number
             first, last = max(number // 2, len(expected) - left), min(number, len(expected) - left // 2)
         near = expected[max(0, min(first, at) - window) : max(last, at) + window + 1]
         if number >= len(expected):  # `_amount` limits the steps beyond the end, where a schedule may have reached 0
@@ -231,6 +232,30 @@ def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
             odd.append(f"{rate:.2g} for {expected[at]:.2g} in step {number}")
     if len(odd) > ODD_RATES * len(rates):
         yield "rate", f"{len(odd)} of {len(rates)} steps have another, such as {odd[len(odd) // 2]}"
+
+
+def _whole_steps_before(trial: Trial) -> list[int]:
+    """Return how many whole steps the nodes have trained before each of their steps, and after the last."""
+    sizes = [len(step["rows"]) for step in _steps(trial) if step["rank"] == 0]
+    if not trial.habits.divides:
+        return list(range(len(sizes) + 1))
+    alone = _of(trial.alone, "step")
+    return [rows * len(alone) // _rows(alone).total() for rows in accumulate(sizes, initial=0)]
+
+
+def _division(trial: Trial) -> Iterator[Difference]:
+    """Yield whether no step was divided, or a step's micro-batches have other weights than one machine's allow."""
+    if not trial.habits.divides:
+        return
+    alone = [note["shares"] for note in _of(trial.alone, "shares")]
+    whole = max(alone, key=len)
+    steps = [note["shares"] for notes in trial.nodes.values() for note in _of(notes, "shares")]
+    # One machine has short steps, too, at the ends of its epochs.
+    divided = [shares for shares in steps if shares not in alone]
+    if odd := [one for one in divided if any(abs(share * len(one) - sum(whole)) > 1e-4 for share in one)]:
+        yield "gradient", f"{len(odd)} steps have weights such as {odd[0]}, one machine {whole}"
+    if len(divided) < len(steps) / 2 and trial.habits.event == "none":
+        yield "division", f"only {len(divided)} of {len(steps)} steps were divided"
 
 
 def _passes(trial: Trial) -> Iterator[Difference]:

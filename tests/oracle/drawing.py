@@ -67,6 +67,32 @@ def draw_respelled(seed: int) -> Habits:
     return replace(habits, spelling=habits.spelling + rng.choice([(), ("renamed",)]))
 
 
+def draw_divided(seed: int) -> Habits:
+    """Return an unchanged script with four micro-batches in a step, which the nodes divide."""
+    rng = random.Random(f"divided {seed}")
+
+    def one_of(*choices: object) -> Any:
+        return rng.choice(choices)
+
+    if seed % 2:
+        habits = _counted(one_of, one_of(*COUNTED.values()))
+        if not habits.schedule and habits.counter not in BY_BATCH:
+            habits = replace(habits, hand_rate=one_of("", *HAND_RATES))
+    elif seed % 8 == 6:
+        habits = Habits(loop=one_of(*FRAMEWORKS), schedule="step", target=False, event=one_of(*EVENTS))
+    else:
+        habits = Habits(
+            schedule=one_of("step", "linear", "warm-up", "batch", "epoch"),
+            wrapper=one_of("", "", "reads ahead"),
+            workers=one_of(0, 0, 0, 1),
+            short_first_step=one_of(False, False, True),
+            resumes=one_of(False, False, True),
+            target=one_of(False, True),
+            event=one_of(*EVENTS),
+        )
+    return replace(habits, accumulation=4, divides=True, size=640, exchanges_per_step=1)
+
+
 def kind_of(seed: int) -> str:
     kinds = [*KINDS, *COUNTED]
     return kinds[seed % len(kinds)]

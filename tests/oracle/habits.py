@@ -32,6 +32,8 @@ class Habits:
     drop_last: bool = False
     workers: int = 0
     accumulation: int = 1
+    divides: bool = False
+    """Whether the nodes divide its steps, which needs the gain."""
     schedule: str = ""
     """step, linear, one cycle, warm-up, batch, epoch: schedulers of torch. nested: a warm-up that calls another
     scheduler. hand: set each epoch. hand by step. ReduceLROnPlateau: plateau (cuts the rate in most epochs), patient

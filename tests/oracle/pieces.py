@@ -134,3 +134,16 @@ for inputs, targets, _ in DataLoader(examples(SIZE // 2), BATCH, shuffle=True):
 note("second model", weights=fresh.weight.flatten().tolist())""",
 }
 """What follows the training, by the value of `Habits.second`."""
+
+NOTES_SHARES = """
+shares, unwatched_loss_of = [], loss_of
+def loss_of(*given):
+    loss = unwatched_loss_of(*given)
+    loss.register_hook(lambda gradient: shares.append(gradient.item()))
+    return loss
+def note_shares(*_):
+    note("shares", shares=shares[:])
+    shares.clear()
+torch.optim.optimizer.register_optimizer_step_post_hook(note_shares)
+"""
+"""Notes for each step with which weight each of its micro-batches goes into the gradient."""

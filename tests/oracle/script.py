@@ -226,7 +226,7 @@ def _parts(habits: Habits, *, alone: bool, waits: bool) -> tuple[str, str]:
     chosen = (habits.sampler * (not habits.counter), habits.schedule, habits.wrapper, habits.second, habits.data)
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
-    defined += pieces.WAITS_AFTER_KILL * waits
+    defined += pieces.WAITS_AFTER_KILL * waits + pieces.NOTES_SHARES * habits.divides
     return constants + HEAD + defined, f'{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
 
 

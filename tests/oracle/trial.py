@@ -194,6 +194,7 @@ class Cluster:
         options += [f"--exchanges-per-step={habits.exchanges_per_step}"]
         options += ["--auto"] * (habits.joins == "auto") + [f"--ranks={habits.ranks}"] * (habits.ranks > 1)
         options += ["--adascale" if self._adascale else "--no-adascale"] * (self._program is None)
+        options += ["--divide" if habits.divides else "--no-divide"] * (self._program is None and self._adascale)
         if habits.target:
             samples = habits.epochs * (habits.size // BATCH) * BATCH
             options += [f"--samples={samples}" if habits.loop == "steps" else f"--epochs={habits.epochs}"]

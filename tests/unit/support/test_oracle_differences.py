@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import pytest
+from oracle.differences import differences
 from oracle.habits import Habits
 from oracle.judge import judge
 from oracle.script import BATCH, RATE, VALIDATION
@@ -164,3 +165,14 @@ def test_a_run_with_a_target_in_samples_has_no_extra_samples() -> None:
 def test_only_a_killed_nodes_steps_may_go_uncounted() -> None:
     trial = made_up(1, killed=True)
     assert "steps" in kinds_of(replace(trial, habits=replace(trial.habits, event="drained")))
+
+
+@pytest.mark.parametrize(
+    ("shares", "found"),
+    [([0.5, 0.5], []), ([0.25, 0.25], ["gradient"]), ([0.25, 0.75], ["gradient"]), ([0.25] * 4, ["division"])],
+)
+def test_a_divided_step_must_have_the_mean_of_its_micro_batches(shares: list[float], found: list[str]) -> None:
+    trial = made_up(0.8)
+    trial.alone.append({"kind": "shares", "rank": 0, "shares": [0.25] * 4})
+    trial.nodes["a"].append({"kind": "shares", "rank": 0, "shares": shares})
+    assert [kind for kind, _ in differences(replace(trial, habits=replace(trial.habits, divides=True)))] == found
