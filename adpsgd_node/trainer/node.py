@@ -549,6 +549,8 @@ class Node:
         )
         self._replica.load_final_values()
         self._frozen.set_batch_counters(agreed.steps_total)
+        if agreed.members > 1:
+            self._training.copies.averages.agreed()
         if agreed.members > 1 and self._connection.attached.output and not agreed.best:
             self._own_buffers.warn_of_changed()
             self._frozen.pruning.warn_of_own_masks()

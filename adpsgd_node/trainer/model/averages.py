@@ -85,6 +85,14 @@ class MovingAverages:
         for one in self._watched.values():
             one.joined()
 
+    def agreed(self) -> None:
+        """Update the averages once with the model on which the nodes have agreed, as the script makes no further step.
+
+        An average with a short memory would otherwise be this node's own model, and some scripts save nothing else.
+        """
+        for one in self._watched.values():
+            one.repeat_update()
+
     def before_step(self, locate: Callable[[], Position] | None = None) -> None:
         """Read the twins, and correct the averages. Call it before optimizers or deltas change the weights.
 
@@ -196,6 +204,8 @@ class _Watched:
         self._unexplained = self._buffer_votes = 0
         self._rate = self._stored_rate = 0.0
         """The rate of the last update that was no copy, and the one in the checkpoint from which the twin is loaded."""
+        self._final_rate = 0.0
+        """The rate of `repeat_update`; 0 for a twin that is left alone."""
         self._rises: dict[str, float] = {}
         """How far each integer of the wrapper has risen since the last update."""
         self._counters: dict[str, int] = {}
@@ -226,6 +236,11 @@ class _Watched:
             now = self._last = self._under_way.pop()[1]()
             if np.array_equal(first.own, now.own) and not np.array_equal(first.weights, now.weights):
                 self.took_model(at_join=True)
+
+    def repeat_update(self) -> None:
+        """Update an average that follows the run. One inside the model is exchanged, and must stay as it is."""
+        if self._final_rate and self.updates > 2 * self._unexplained and not self.twin.in_model:
+            self._move(self._final_rate)
 
     def before_step(self, step: int, position: Position | None) -> None:
         """Start a reading, judge those that have arrived, and write to the twin if it is an average that needs it."""
@@ -356,7 +371,12 @@ class _Watched:
             )
         self._is_outdated = False
         if now.position is not None:
+            lag = self._missing.log_decay
             self._missing.updated(now.step, now.position, rate)
+            if rate >= COPY_RATE:  # a decay that still warms up, unless it is an exact copy
+                self._final_rate = float(follows and not is_copy and self._missing.gap == 1)
+            elif self._final_rate or self._missing.log_decay > lag:
+                self._final_rate = rate
         steady = {1, self._missing.gap} - {0}
         self._counters, self._rises = {name: int(rise) for name, rise in self._rises.items() if rise in steady}, {}
 

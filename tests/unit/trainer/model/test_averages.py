@@ -464,3 +464,15 @@ def test_frozen_weights_that_are_quantized_are_never_moved() -> None:
     run.train(lambda _: [own.lerp_(weight, RATE) for own, weight in pairs])
     assert run.averages.capture(torch.clone), "the average is followed"
     assert torch.equal(average[2].weight, packed)
+
+
+@pytest.mark.parametrize(("rate", "moved"), [(0.05, 0.05), (0.8, 0.8), (0.95, 1.0), (1.0, 0.0), (0.0, 0.0)])
+def test_an_average_gets_one_update_with_the_agreed_model_and_a_copy_gets_none(rate: float, moved: float) -> None:
+    run = Run(SPEED)
+    average = Lerp(run.model)
+    averages = run.join()
+    run.train(lambda _: [mean.data.lerp_(now.data, rate) for mean, now in average.pairs(run)], until=90)
+    before = average.result()
+    run.advance(100)  # the other nodes' part of the agreement
+    averages.agreed()
+    torch.testing.assert_close(average.result(), before.lerp(flat(run.model), moved), rtol=0, atol=1e-3)
