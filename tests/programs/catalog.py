@@ -18,9 +18,10 @@ class Program:
     prepare: str = ""
     """Command that writes the data, once for all machines."""
     command: str
+    evaluate: str = ""
+    """Command that prints the held-out loss of a file, if the program's own output does not have that loss."""
     loss: str
-    """Pattern whose last match has the held-out loss, as the sum of its groups."""
-    loss_file: str = "node.log"
+    """Pattern whose last match in the output is the held-out loss."""
     last_file: str
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
@@ -63,8 +64,8 @@ PROGRAMS = (
         prepare="python make_images.py",
         command="""yolo detect train model=tiny.yaml data=data/shapes.yaml epochs=12 close_mosaic=4 imgsz=32 batch=4
             nbs=8 optimizer=SGD mosaic=0.2 scale=0.1 device=cpu pretrained=False amp=False plots=False val=False""",
-        loss=r"(?m)^(?:[^,\n]*,){9}([\d.]+),([\d.]+),([\d.]+),",
-        loss_file="runs/detect/train/results.csv",
+        evaluate="python detector_loss.py",
+        loss=r"held-out loss: ([\d.]+)",
         last_file="runs/detect/train/weights/last.pt",
         saves_average=True,
     ),

@@ -105,13 +105,14 @@ class Training:
 
     def _observed(self, machine: InstalledNode, position: Callable[[dict], float]) -> Machine:
         events = [json.loads(line) for line in (machine.home / "observed.jsonl").read_text().splitlines()]
-        losses = list(re.finditer(self._program.loss, (machine.home / self._program.loss_file).read_text()))
-        if not losses:
-            raise machine.failure(f"has written no held-out loss to {self._program.loss_file}")
+        program = self._program
+        output = machine.type(*shlex.split(program.evaluate), program.last_file) if program.evaluate else machine.log()
+        if not (losses := re.findall(program.loss, output)):
+            raise machine.failure("has printed no held-out loss")
         return Machine(
             batches=_batches(machine),
             steps=[Step(position(event), event["rates"]) for event in events],
-            loss=sum(map(float, losses[-1].groups())),
+            loss=float(losses[-1]),
         )
 
 
