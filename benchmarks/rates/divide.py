@@ -23,7 +23,7 @@ from rates.model import Model
 from rates.rare import Case, train
 
 BEST_RATES = {"AdamW": (0.008, 0.012), "SGD": (0.32, 0.16), "Muon": (0.016, 0.016)}
-"""One machine's best rates, within a factor of two: from scratch, and in fine-tuning."""
+"""One machine's best rates among those tried: from scratch, and in fine-tuning. Only AdamW's are bracketed."""
 STEPS = (800, 300)
 """One machine's steps, in the same order."""
 ONE_MACHINE = Case(speeds=(1,), cost=0.0, accumulation=8, batches=STEPS[0], rate=BEST_RATES["AdamW"][0])
