@@ -32,7 +32,7 @@ with adpsgd_node.join(model, optimizer) as node, open("steps.jsonl", "w") as log
 """
 LOOPS = {
     "epochs": ("for epoch in range(first, 8)", ""),
-    "late": ("while not node.should_stop", "loop_of(node).steps.tried == 2 and loop_of(node).begin_at(1200)"),
+    "late": ("while not node.should_stop", "loop_of(node).steps.tried == 2 and loop_of(node).driver.begin_at(1200)"),
 }
 """The second is what a counter of steps does, which is known to count them only after the first ones."""
 
