@@ -132,4 +132,6 @@ async def main() -> int:
     return int(counts["wrong"] > 0)
 
 
+# A background job of a shell script begins with SIGINT ignored, and `main` would then ignore SIGTERM, too.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.exit(asyncio.run(main()))

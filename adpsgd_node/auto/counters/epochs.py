@@ -8,6 +8,7 @@ loop, and it is withdrawn as soon as a round turns out otherwise.
 from __future__ import annotations
 
 import ast
+from collections.abc import Callable
 
 from adpsgd_node.auto.counters.hooks import passes_over
 from adpsgd_node.auto.counters.site import Site
@@ -58,6 +59,8 @@ class EpochLoop:
         self._outermost: Site | None = None
         self._site: Site | None = None
         """The site of the loop over epochs; None once that loop has proven not to be plain."""
+        self._lap = self._earlier_rounds = 0
+        """The outermost loop's lap in this stage of the script, and the training passes of the stages before it."""
         self.last_pass: Pass | None = None
         """The training pass of the last step."""
 
@@ -76,12 +79,39 @@ class EpochLoop:
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
         self.around_step = {one.key for one in stack.loops}
+        self._begin_stage(stack)
+
+    def _begin_stage(self, stack: Stack) -> None:
+        """Find out whether the script's training ends with this lap of its outermost loop."""
+        self._lap = 0 if self._outermost is None else self._outermost.laps
         if not stack.loops or trains_again(stack.frames):
             return
         self.whole_training = stack.loops[0].key
         site = self._outermost if self.depth != 0 else None
         if site is not None and site.length is not None and not site.reads_data:
             self._site = site
+
+    def end_range_with_pass(self, took_last_batch: Callable[[], bool]) -> bool:
+        """Treat `numbers_batches` as `enumerate(loader)` if it is `range(len(loader))`, and return whether it is.
+
+        Another range, or one that `--counter` names, keeps its last value, and its pass is padded instead.
+        """
+        index, shape = self.numbers_batches, self._passes.shape
+        if index is None or index.named or shape is None or shape.endless or index.length != shape.length:
+            return False
+        ended: Pass | None = None
+
+        def has_batch(rounds: int) -> bool:
+            nonlocal ended
+            this = self._passes.current
+            # A wrapper that reads ahead still has batches when the pass has ended.
+            if this is None or this is ended or not (this.exhausted or took_last_batch()) or rounds < this.taken:
+                return True
+            ended = this
+            return False
+
+        index.has_batch, index.reads_data, self.depth, self.numbers_batches = has_batch, True, 1, None
+        return True
 
     def note_main(self, main: Site) -> None:
         """Note the main counter. Unless that is `numbers_batches`, no jump brings this index to the end of its pass."""
@@ -97,8 +127,8 @@ class EpochLoop:
 
     @property
     def rounds(self) -> int:
-        """The rounds that the outermost loop has begun; 0 if it does not run over numbers."""
-        return 0 if self._outermost is None else self._outermost.counted
+        """The rounds that the outermost loop has begun in all stages; 0 if it does not run over numbers."""
+        return 0 if self._outermost is None else self._earlier_rounds + self._outermost.counted
 
     def has_rounds_left(self) -> bool:
         """Return whether the outermost loop runs over a range, and has not reached its end, as after a `break`."""
@@ -114,7 +144,12 @@ class EpochLoop:
         site = self._outermost
         if site is None or site.length is None or site.reads_data:
             return False
-        return site.counted == self._passes.trained + 1
+        return self.rounds == self._passes.trained + 1 or self._is_next_stage()
+
+    def _is_next_stage(self) -> bool:
+        """Return whether the script has called its loop over epochs again, as its source has announced."""
+        site = self._outermost
+        return self.whole_training is None and site is not None and site.laps != self._lap and site.counted == 1
 
     def after_step(self, index: Site | None, *, has_counter: bool) -> None:
         """Update `epochs` after the first step of each training pass.
@@ -122,14 +157,21 @@ class EpochLoop:
         index: the index of the batches, if it follows the run. Its last value ends a pass that may have batches left.
         has_counter: whether a counter follows the run.
         """
-        passes, site, before = self._passes, self._site, self.last_pass
+        passes, before = self._passes, self.last_pass
         this = self.last_pass = passes.current
-        if site is None or site.length is None or this is before or this is None:
+        if this is before or this is None:
+            return
+        if self._is_next_stage():
+            self._earlier_rounds, stack = passes.trained - 1, Stack()
+            if stack.loops and stack.loops[0].site is self._outermost:
+                self._begin_stage(stack)
+        if (site := self._site) is None or site.length is None:
             return
         has_ended = before is None or before.exhausted or (self.ends_rounds and before.prolonged)
         has_ended |= index is not None and index.earlier_lap_was_whole
         is_whole = this.shape is not None and not this.shape.endless and has_ended
-        if not is_whole or passes.trained != site.counted or site.laps > 1 or (self.depth is None and has_counter):
+        is_in_step = passes.trained == self.rounds and site.laps == self._lap
+        if not (is_whole and is_in_step) or (self.depth is None and has_counter):
             self._site = self.epochs = None
         elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs
             self.epochs = this.epoch + 1 + site.length - site.counted

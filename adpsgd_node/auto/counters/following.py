@@ -146,6 +146,7 @@ class CounterDriver(EpochDriver):
         """Read the running loops. active: the sites that have counted in this step, if one may begin to follow."""
         if self._steps == 1:
             self._epochs.begin(stack)
+            self.ends_range_with_pass = self._epochs.end_range_with_pass(self.loop.took_last_batch)
             self._expects_main = self._may_have_main(stack)
         if not self.loop.steps.detached:
             self._carried.read(stack, list(self._counters.values()), self._epochs.depth)

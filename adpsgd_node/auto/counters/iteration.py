@@ -125,7 +125,7 @@ def _length(items: Any) -> int | None:
 def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
     """Yield the items of `iterable`, with the numbers that `site` chooses."""
     site.restart()
-    site.length, site.reads_data = numbering.length, numbering.reads_data
+    site.length, site.reads_data = numbering.length, numbering.reads_data or site.has_batch is not None
     items, slot = iter(iterable), numbering.slot
     ahead = 0  # values that were left out, but not consumed; negative if values were repeated
     value: Any = None
@@ -143,7 +143,7 @@ def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
                 if site.counted >= (site.length or 0):
                     return
 
-    for item in itertools.chain(items, beyond_range()):
+    for rounds, item in enumerate(itertools.chain(items, beyond_range()), 1):
         if value is None and numbering.reads_data:
             schedules = [one for one in _schedules(numbering.source, item) if one.path != (slot,)]
         if value is None:
@@ -175,3 +175,5 @@ def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
                     return  # a strict `zip` would complain that its schedule has ended before its range
                 break
             ahead += 1  # the item is still to come, so the next one is not taken yet
+        if site.has_batch is not None and not site.has_batch(rounds):
+            return

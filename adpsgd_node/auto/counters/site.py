@@ -40,6 +40,8 @@ class Site:
     """Number of values in a lap of a `for` loop; None if it is not known."""
     reads_data: bool = False
     """Whether a `for` loop takes an item of other data with each value, as `enumerate(loader)` does."""
+    has_batch: Callable[[int], bool] | None = None
+    """For a range that ends with the training pass: returns whether a batch is left after so many rounds of the lap."""
     has_schedules: bool = False
     """Whether the items of a `for` loop have further numbers, which jump with the counter."""
     laps: int = 0

@@ -22,6 +22,8 @@ class LoopDriver(abc.ABC):
         """Whether the script has asked `should_stop`, and so ends with the run."""
         self.counts_steps = False
         """Whether the loop counts steps and no epochs."""
+        self.ends_range_with_pass = False
+        """Whether the script's loop over `range(len(loader))` ends with this node's part of each epoch."""
         self.has_counter = False
         """Whether a counter of the script follows the run."""
         self.start_is_open = False

@@ -146,7 +146,7 @@ class StepCheck:
         self._has_read_epoch = True
         length = EpochLength(data=this.form.data, numbers=(shape.length, length_of(this.form.data) or shape.size))
         short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
-        if not self.driver.has_counter and (found := epoch_by_length(length)):
+        if not (self.driver.has_counter or self.driver.ends_range_with_pass) and (found := epoch_by_length(length)):
             self.warn(
                 f"the script takes len(loader) batches as an epoch ({found}), but {short}, so "
                 "the run ends before the script's last epochs. Write `for batch in loader:`, or with ignite "

@@ -89,6 +89,22 @@ def test_a_stage_that_the_source_does_not_show_gets_a_warning(counted: CountedSc
     assert "the run's model lacks these steps" in warning
 
 
+@pytest.mark.parametrize("before", [0, 50])
+def test_the_last_call_of_a_loop_over_epochs_gives_the_target(counted: CountedScript, before: int) -> None:
+    source = """
+        def fit(count):
+            for epoch in range(count):
+                for batch in loader: train()
+                note(script.header.script_target)
+        fit(1)
+        fit(2)
+        fit(2)
+        """
+    counted.run(source, samples=20, before=before)
+    assert (counted.noted, counted.warnings) == ([0, 0, 0, 100, 100], [])
+    assert counted.finished
+
+
 def test_setting_the_mode_of_a_model_is_no_further_stage(counted: CountedScript) -> None:
     source = "import torch\nstep, x = train, torch.nn.ReLU()\ndef train():\n    for n in range(20): step()\n"
     counted.run(source + "train()\nx.train()", others=0)
@@ -126,9 +142,26 @@ def test_next_has_a_batch_for_each_number_below_the_length_of_the_loader(counted
                 train()
             note(index)
         """
-    counted.run(source, samples=20, before=before)
+    counted.run(source, samples=20, before=before, counter=("index",))
     assert (counted.noted, counted.noted_after_finish, counted.target) == ([19] * 4, [19], 80)
     assert counted.steps == pytest.approx((80 - before) / 2, abs=2)
+
+
+@pytest.mark.parametrize("data", ["loader", "(one for one, _ in pairwise(chain(loader, [None])))"])
+@pytest.mark.parametrize(("before", "others"), [(0, 0), (0, 1), (50, 1)])
+def test_unless_its_index_is_named_that_range_ends_with_the_pass(counted, data: str, before: int, others: int) -> None:
+    source = f"""
+        from itertools import chain, pairwise
+        for epoch in range(4):
+            batches = iter({data})
+            for index in range(len(loader)):
+                next(batches)
+                train()
+            note(epoch)
+        """
+    counted.run(source, samples=20, before=before, others=others)
+    assert (counted.noted, counted.target, counted.warnings) == ([0, 1, 2, 3], 80, [])
+    assert counted.steps == pytest.approx((80 - before) / (1 + others), abs=2)
 
 
 @pytest.mark.parametrize(("before", "limit"), [(0, 70), (30, 70), (50, 70), (0, 1000), (50, 1000)])

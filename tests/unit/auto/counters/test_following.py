@@ -259,7 +259,7 @@ EPOCHS = {
     ),
     "called twice": (
         "def fit(n):\n    for epoch in range(n):\n        for batch in loader: train()\nfit(1)\nfit(2)",
-        0,
+        3,
     ),
     "while": ("epoch = 0\nwhile epoch < 3:\n    for batch in loader: train()\n    epoch += 1", 0),
 }
