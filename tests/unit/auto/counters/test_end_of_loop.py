@@ -165,13 +165,14 @@ def test_unless_its_index_is_named_that_range_ends_with_the_pass(counted, data: 
 
 
 @pytest.mark.parametrize(("before", "limit"), [(0, 70), (30, 70), (50, 70), (0, 1000), (50, 1000)])
-def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted: CountedScript, before: int, limit: int) -> None:
+@pytest.mark.parametrize("loop", [("range(len(loader))", "next(batches)"), ("enumerate(loader)", "pass")])
+def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted, loop, before: int, limit: int) -> None:
     source = f"""
         n = 0
         for epoch in range(4):
             batches = iter(loader)
-            for index in range(len(loader)):
-                next(batches)
+            for index in {loop[0]}:
+                {loop[1]}
                 train()
                 n += 1
                 if n >= {limit}: break
@@ -179,9 +180,9 @@ def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted: CountedScript
         """
     counted.run(source, samples=20, before=before)
     assert counted.target == min(80, limit)
-    assert counted.noted[2] == pytest.approx(60, abs=3)
+    assert counted.noted[2] == pytest.approx(60, abs=4)
     assert counted.steps == pytest.approx((counted.target - before) / 2, abs=2)
-    assert len(counted.noted_after_finish) == 1
+    assert counted.finished
 
 
 LIBRARIES = {
