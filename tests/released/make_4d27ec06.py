@@ -4,6 +4,7 @@
 
 The files are those that `make_b4f973a7.py` describes, for the script `averaged.py`. So the run has the target of the
 script's loop, the checkpoints have the script's moving average, and the join token names a counter.
+The path of the checkout in `run.json` and `command.txt` was replaced by `/srv/adpsgd-node` afterward.
 """
 
 from __future__ import annotations
