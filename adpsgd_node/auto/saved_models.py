@@ -1,4 +1,4 @@
-"""Tell the user if the last model that an unchanged script has saved is not the run's model.
+"""Warn if the last model that an unchanged script has saved is not the run's model.
 
 The nodes agree on their model when `--auto` sees that the training ends. Whether that was early enough shows only in
 the outcome: in the order of the agreement and the script's last save.
@@ -84,7 +84,7 @@ class SavedModels:
                 save.path = _path_of(target) + save.path.removeprefix(old)
 
     def report(self) -> None:
-        """Say so if the last saved model is from before the nodes agreed. Call this when the script has ended."""
+        """Report a last saved model that is from before the nodes agreed. Call this when the script has ended."""
         from adpsgd_node.trainer.node import final_result
         from adpsgd_node.trainer.reporting.warning import inform, warn
 

@@ -64,7 +64,7 @@ class DividedFit:
             trainer.accumulate_grad_batches = Accumulation.of(whole, first=index, part=part)
 
     def _uncount(self) -> None:
-        """Take the last step out of `global_step`. To callbacks, its last batch then looks like any micro-batch."""
+        """Subtract the last step from `global_step`. To callbacks, its last batch then looks like any micro-batch."""
         steps = self._optimization.optim_progress.optimizer.step
         for count in (steps.total, steps.current):
             count.ready -= 1

@@ -1,4 +1,4 @@
-"""Tell a script with gradient accumulation how many micro-batches its next step has.
+"""Provide the number of micro-batches in the next step of a script with gradient accumulation.
 
 The nodes *divide* one machine's step: each computes only a *part* of its micro-batches. The script's side, which is a
 framework's callback or a rewritten loop, offers its accumulation, and asks for the part before each step. The daemon

@@ -101,7 +101,7 @@ class Counter:
         return skipped
 
     def keep_up(self, steps: int) -> list[Carry]:
-        """Tell the statements that are repeated of a jump from the present value, once in each optimizer step.
+        """Set how often each repeated statement runs for a jump by `steps`. Call it once in each optimizer step.
 
         Returns the statements that the jump may leave out, as the source does not show when they run.
         """

@@ -1,4 +1,4 @@
-"""Let the index of a loader's batches follow the run, although its growth decides when the optimizer steps.
+"""Make the index of a loader's batches follow the run, although its growth decides when the optimizer steps.
 
     if index - last_step >= accumulate:
         optimizer.step()

@@ -1,4 +1,4 @@
-"""Tell the script which part of each step's micro-batches it computes. `core/division.py` has the rule."""
+"""Choose the part of each step's micro-batches that the script computes. `core/division.py` has the rule."""
 
 from __future__ import annotations
 

@@ -130,7 +130,7 @@ def load_all(pieces: Sequence[tuple[Stateful, Any]]) -> None:
 
 @contextlib.contextmanager
 def same_groups(objects: Iterable[object]) -> Iterator[None]:
-    """Let the optimizers among these objects load a state into the parameter groups that they have.
+    """Make the optimizers among these objects load a state into the parameter groups that they have.
 
     `load_state_dict` makes new groups. A script that has kept `group = optimizer.param_groups[0]`, or the tensor that
     is its rate, would then set a rate that no step reads.
