@@ -1,8 +1,9 @@
 """The daemon: the process of a node that talks to other nodes, while the user's script trains in a process of its own.
 
-`app.App` is the process. It opens the ports, starts the script (`script/`), serves commands (`control/`), and decides
-how the node ends (`leaving/`). `node.DaemonNode` holds the node's phase and all that lasts as long as the process, such
-as the model buffer (`training.py`), the checkpoints (`checkpoint/`) and the run's state (`run/`).
+`app.App` is the process. It opens the ports and serves commands (`control/`). Its parts in `lifecycle/` run the script
+(`script/`), and decide how the node ends (`leaving/`). `node.DaemonNode` holds the node's phase and all that lasts as
+long as the process, such as the model buffer (`training.py`), the checkpoints (`checkpoint/`) and the run's state
+(`run/`).
 
 `session.Session` holds all that talks to peers under one boot number: `membership/` knows who is in the run,
 `exchange/` averages models, `gain/` finds the factor on the learning rate, `samples.py` shares the data, `joining/`

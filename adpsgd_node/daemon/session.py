@@ -135,70 +135,97 @@ class Session:
     """A node under one boot number: membership, exchanges, algorithm, and what it sends to and gets from peers."""
 
     def __init__(self, identity: NodeId, context: SessionContext, callbacks: SessionCallbacks) -> None:
-        config, run_id, run, training = context.config, context.run_id, context.run, context.training
-        transport, tasks, rng, metrics = context.transport, context.tasks, context.rng, context.metrics
         self.identity = identity
         self.waits_for = ""
         """The node from which this one waits to get its first parameters, and why; empty if it does not wait."""
         self._context = context
         self._callbacks = callbacks
+        # Each group uses those before it. A part reaches a later one through a callback that looks it up when called.
+        self._build_membership(context, callbacks)
+        self._build_algorithm(context, callbacks)
+        self._build_gossip(context)
+        self._build_joining(context, callbacks)
+        self._build_finishing(context, callbacks)
+        self._build_handlers(context)
+
+    def _build_membership(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
+        """Create the parts that know the run's members, and reach them directly or through a relay."""
+        config = context.config
         other_start = OtherStart(
             config,
             context.run_store,
             context.checkpointing.restorer,
-            transport,
-            has_model=lambda: training.has_model,
+            context.transport,
+            has_model=lambda: context.training.has_model,
             give_way=lambda donor: self.renewal.give_way(donor),
         )
-        self.membership = _membership(identity, context, callbacks, other_start.as_returning())
-        self.relay = Relay(run_id, context.throttle, tasks, self._is_leaving)
-        relay_client = RelayClient(
-            own=identity.name,
-            run_id=run_id,
-            transport=transport,
+        self.membership = _membership(self.identity, context, callbacks, other_start.as_returning())
+        self.relay = Relay(context.run_id, context.throttle, context.tasks, self._is_leaving)
+        self._relay_client = RelayClient(
+            own=self.identity.name,
+            run_id=context.run_id,
+            transport=context.transport,
             credentials=context.credentials,
             live=self.membership.swim.live,
             own_relay=None if config.network.outbound_only else self.relay,
         )
-        self.relayed = relayed = RelayedTransport(relay_client)
-        self.engine = ExchangeIO(identity, run_id, relayed, config.exchange, self._exchange_context(callbacks), tasks)
+        self.relayed = RelayedTransport(self._relay_client)
+        self.code = CodeExchange(config, context.training, context.transport, context.credentials, context.tasks)
+
+    def _build_algorithm(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
+        """Create the exchange engine, the algorithm, and the parts that measure the gain and share the samples."""
+        config = context.config
+        self.engine = ExchangeIO(
+            self.identity,
+            context.run_id,
+            self.relayed,
+            config.exchange,
+            self._exchange_context(callbacks),
+            context.tasks,
+        )
         self.membership.swim.last_data = self.engine.last_message
-        self.gain_meter: GainMeter = GainMeter(run, self.membership.swim, self._own_change)
+        self.gain_meter: GainMeter = GainMeter(context.run, self.membership.swim, self._own_change)
         if config.exchange.pairing is PairingName.BIPARTITE:
             self.engine.max_inbound = 1  # exchanges of one node must not overlap
         self.algorithm = algorithm_of(
             algorithm.AlgorithmContext(
-                identity=identity,
-                run_id=run_id,
+                identity=self.identity,
+                run_id=context.run_id,
                 config=config,
-                transport=transport,
+                transport=context.transport,
                 membership=self.membership,
-                metrics=metrics,
-                rng=rng,
+                metrics=context.metrics,
+                rng=context.rng,
                 watch=context.watch,
-                tasks=tasks,
+                tasks=context.tasks,
                 throttle=context.throttle,
                 phase=callbacks.phase,
                 resume_trainer=callbacks.resume_trainer,
-                own_buffers=lambda: training.own_buffers if run.keeps_own else (),
+                own_buffers=lambda: context.training.own_buffers if context.run.keeps_own else (),
                 poison=callbacks.poison,
                 fail=callbacks.fail,
             )
         )
-        fetcher = Fetcher(run_id, relayed, config.joining, metrics, rng)
-        self.renewal: Renewal = Renewal(
+        self.samples = SampleSharing(
+            self.identity,
+            context.run_id,
+            context.transport,
             self.membership,
-            self.engine,
-            fetcher,
-            tasks,
-            context.watch,
-            callbacks.is_stepping,
-            enabled=self.algorithm.gossips,
+            context.tasks,
+            context.rng,
+            context.training,
+            lambda: context.run_store.data_limit,
+            run=context.run,
+            enabled=not self.algorithm.steps_together,
         )
+
+    def _build_gossip(self, context: SessionContext) -> None:
+        """Create the parts that decide when and with whom this node exchanges."""
+        config = context.config
         self.comparison = Comparison(
-            identity,
-            run_id,
-            relayed,
+            self.identity,
+            context.run_id,
+            self.relayed,
             self.engine,
             context.throttle,
             resting=lambda: self.gossip.resting,
@@ -206,107 +233,144 @@ class Session:
             compared=self._compared,
         )
         self.gossip: GossipDriver = GossipDriver(
-            identity,
+            self.identity,
             config.exchange,
-            _topology(config.exchange, identity.name),
+            _topology(config.exchange, self.identity.name),
             self.engine,
-            tasks,
+            context.tasks,
             self.membership.swim.live,
-            rng,
+            context.rng,
             partial(self.algorithm.schedule, self.engine),
             self._wait_to_exchange,
-            Frequency(config.exchange, rng, self.gain_meter, context.throttle.lost_s),
+            Frequency(config.exchange, context.rng, self.gain_meter, context.throttle.lost_s),
         )
         self.divider: Divider = Divider(
-            run, self.gain_meter, self.gossip.frequency.best_part, self.gossip.exchange_early
+            context.run, self.gain_meter, self.gossip.frequency.best_part, self.gossip.exchange_early
         )
         self.final_averaging: FinalAveraging = FinalAveraging(
-            self.gossip, self.engine, config.target.tolerance, self.comparison.with_peer, metrics.exchange_not_needed
+            self.gossip,
+            self.engine,
+            config.target.tolerance,
+            self.comparison.with_peer,
+            context.metrics.exchange_not_needed,
+        )
+
+    def _build_joining(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
+        """Create the parts that copy a model from peers, and offer this node's model to them."""
+        config = context.config
+        self._fetcher = Fetcher(context.run_id, self.relayed, config.joining, context.metrics, context.rng)
+        self.renewal: Renewal = Renewal(
+            self.membership,
+            self.engine,
+            self._fetcher,
+            context.tasks,
+            context.watch,
+            callbacks.is_stepping,
+            enabled=self.algorithm.gossips,
         )
         terms = TrainingTerms(choice(config.algorithm), config.servers)
         self.donor = Donor(
-            identity, run_id, terms, callbacks.offered_model, run, config.joining, metrics, context.throttle
+            self.identity,
+            context.run_id,
+            terms,
+            callbacks.offered_model,
+            context.run,
+            config.joining,
+            context.metrics,
+            context.throttle,
         )
         self.peer_offers = PeerOffers(
-            identity,
-            run_id,
+            self.identity,
+            context.run_id,
             terms,
-            relayed,
-            rng,
-            run,
+            self.relayed,
+            context.rng,
+            context.run,
             self.donor.joining_nodes,
-            initial_digests=lambda: training.initial_digests,
-            adopt_frozen=lambda: training.ready.adopt_frozen,
+            initial_digests=lambda: context.training.initial_digests,
+            adopt_frozen=lambda: context.training.ready.adopt_frozen,
         )
-        self.finish = FinalConsensus(
-            self.membership.swim,
-            self.gossip,
-            self.final_averaging,
-            config.target,
-            context.watch,
-            lambda: poisoned_error(training.poison, training.diverged_gain) if training.poison else None,
-            self._is_leaving,
-            FrozenCheck(
-                training, self.membership.peers, self.peer_offers, tasks, callbacks.compared, auto=config.trainer.auto
-            ),
-            context.run_store.end_command,
-        )
-        self.early_end = EarlyEnd(context.run_store, self.membership, callbacks.phase, callbacks.progressed)
         self.adopter = Adopter(
-            identity=identity,
+            identity=self.identity,
             outbound_only=config.network.outbound_only,
             peers=self.membership.peers,
             trained_elsewhere=context.run_store.trained_elsewhere,
             move_old_files_aside=context.run_store.move_old_files_aside,
             greet=self.membership.greet,
             peer_offers=self.peer_offers,
-            fetcher=fetcher,
+            fetcher=self._fetcher,
             restorer=context.checkpointing.restorer,
             samples_of=lambda node: self.membership.swim.progress.of(node).samples,
             cold_start_timeout_s=config.checkpoint.cold_start_timeout_s,
             rare_calls=config.network.membership is MembershipPreset.WAN,
-            rng=rng,
+            rng=context.rng,
             on_wait=partial(setattr, self, "waits_for"),
-            finish=lambda: run.state.finish if run.state.finished else None,
+            finish=lambda: context.run.state.finish if context.run.state.finished else None,
         )
+        self.frozen_fetcher = FrozenFetcher(
+            context.run_id,
+            self.relayed,
+            self.peer_offers,
+            self.membership.peers,
+            lambda: context.checkpointing.trainer_folder,
+        )
+        self.moments_fetcher = MomentsFetcher(
+            context.run_id,
+            self.relayed,
+            self.membership.swim,
+            context.tasks,
+            lambda: context.checkpointing.trainer_folder,
+        )
+
+    def _build_finishing(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
+        """Create the parts that end the run with one model on all nodes."""
+        config = context.config
+        self.finish = FinalConsensus(
+            self.membership.swim,
+            self.gossip,
+            self.final_averaging,
+            config.target,
+            context.watch,
+            lambda: (
+                poisoned_error(context.training.poison, context.training.diverged_gain)
+                if context.training.poison
+                else None
+            ),
+            self._is_leaving,
+            FrozenCheck(
+                context.training,
+                self.membership.peers,
+                self.peer_offers,
+                context.tasks,
+                callbacks.compared,
+                auto=config.trainer.auto,
+            ),
+            context.run_store.end_command,
+        )
+        self.early_end = EarlyEnd(context.run_store, self.membership, callbacks.phase, callbacks.progressed)
         self.best_models = BestModels(
-            run_id,
-            relayed,
-            run,
+            context.run_id,
+            self.relayed,
+            context.run,
             lambda: self.membership.swim.self_member,
             self.membership.peers,
             config.folder,
             config.target.finish_timeout_s,
-            rng,
+            context.rng,
         )
-        self.frozen_fetcher = FrozenFetcher(
-            run_id, relayed, self.peer_offers, self.membership.peers, lambda: context.checkpointing.trainer_folder
-        )
-        self.moments_fetcher = MomentsFetcher(
-            run_id, relayed, self.membership.swim, tasks, lambda: context.checkpointing.trainer_folder
-        )
-        self.samples = SampleSharing(
-            identity,
-            run_id,
-            transport,
-            self.membership,
-            tasks,
-            rng,
-            training,
-            lambda: context.run_store.data_limit,
-            run=run,
-            enabled=not self.algorithm.steps_together,
-        )
+
+    def _build_handlers(self, context: SessionContext) -> None:
+        """Route the calls and streams of peers, direct and relayed, to the parts."""
         server = SnapshotServer(
-            run_id,
-            lambda: training.model_buffer,
+            context.run_id,
+            lambda: context.training.model_buffer,
             context.exchange_pause,
             lambda node: self.membership.address_of(node) is not None,
             self.donor.wait_for_budget,
         )
         self.relayed_calls = RelayedCalls(
-            relay_client,
-            tasks,
+            self._relay_client,
+            context.tasks,
             {
                 Method.SETTLE: self.engine.reconcile,
                 Method.COMPARE: self.comparison.answer,
@@ -319,11 +383,10 @@ class Session:
             },
             needed=self._needs_relay,
         )
-        self.code = CodeExchange(config, training, transport, context.credentials, tasks)
         self.unary: dict[Method, UnaryHandler] = {
             Method.DELIVER: self.membership.deliver,
             Method.JOIN: self.membership.join,
-            Method.DIAL_BACK: DialBack(run_id, tasks).answer,
+            Method.DIAL_BACK: DialBack(context.run_id, context.tasks).answer,
             Method.NAME: NameGrants(self.membership.swim).answer,
             Method.CODE: self.code.answer,
             Method.SETTLE: self.engine.reconcile,
@@ -339,7 +402,7 @@ class Session:
             StreamMethod.EXCHANGE: self.engine.converse,
             StreamMethod.FETCH: self.donor.fetch,
             StreamMethod.SNAPSHOT: server.serve,
-            StreamMethod.UPLOAD: partial(receive_upload, run_id),
+            StreamMethod.UPLOAD: partial(receive_upload, context.run_id),
             StreamMethod.RELAY_CARRY: self.relay.serve,
             **self.algorithm.streams(),
         }

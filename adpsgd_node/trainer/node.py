@@ -33,7 +33,7 @@ from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import DataParallelRank, read_place
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
-from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait
+from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
 from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
 from adpsgd_node.trainer.checkpoint.user_state import UserState
@@ -112,6 +112,10 @@ class Node:
         self._group = group
         self._connection = connection
         self._training = training
+        self._replica = replica
+        self._reader = reader
+        self._frozen = frozen
+        self._guard = training.guard
         self._header = connection.model_buffer.header
         self._view = self._header if group is None else group.view
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
@@ -120,19 +124,8 @@ class Node:
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored(), EpochDriver)
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
-        context = StepContext(
-            header=connection.model_buffer.header,
-            replica=replica,
-            daemon_wait=self._daemon_wait,
-            pause=pause,
-            model=training.model,
-            optimizers=training.optimizers,
-            world=world,
-            samples=self._loop.steps.samples_under_way,
-        )
-        self._strategy = step_strategy_of(connection.attached.algorithm, context) if group is None else group
+        self._strategy = self._own_strategy(pause, world) if group is None else group
         self._run.totals = self._strategy.totals if self._strategy.acts else None
-        self._replica = replica
         self._script_log = LateLog(ScriptLog(self._header))
         self._pid = os.getpid()
         self._thread = threading.get_ident()
@@ -153,92 +146,10 @@ class Node:
         self._header.trainer_pid = self._pid
         self._header.non_finite = 0
         self._header.trainer_state = TrainerState.STEPPING
-        saver = ShardedStateSaver if group is not None and group.sharded else StateSaver
-        self._saver = saver(
-            connection.attached.state_folder,
-            self._header,
-            training.optimizers,
-            connection.step_event,
-            frozen,
-            user,
-            None
-            if group is not None and group.sharded  # a sharded model is published only while all ranks make steps
-            else LeavingCallbacks(
-                replica.flush, lambda: self._daemon_wait.wait(lambda: self._header.command is Command.STOP)
-            ),
-            reader,
-            training.copies.averages,
-        )
-        self._reader = reader
-        self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
-        self._urgent_save = UrgentSave(self._header, self._interrupted)
-        self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
-        self._frozen = frozen
-        # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
-        if self._view.rate_factor:
-            self._rate = ScaledRate(
-                training.optimizers,
-                self._loop.own_batch.rate_factor,
-                scales_decay=True,
-                decay=self._loop.own_batch.decay,
-                run_step=self._run_step,
-                report=functools.partial(setattr, self._header, "ruled_out"),
-            )
-        else:
-            fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
-            self._rate = ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
-        training.copies.averages.joined()
-        self._own_buffers = OwnBuffers(training.model, replica.exchanged)
-        self._loads = LoadWatch(
-            training,
-            self._header,
-            self._view,
-            self._wake_daemon,
-            trained=self._view.global_steps + self._view.step > 0,
-            visible=isinstance(connection.model_buffer, SharedModelBuffer),
-            flush_log=self._script_log.flush,
-        )
-        self._guard = training.guard
-        self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
-        frozen.pruning.start(self.run_id, lambda: self._loop.skipping)
-        folder, is_late = Path(connection.attached.state_folder), bool(self._view.rate_factor) and self._loop.has_donor
-        step = Step(
-            connection=connection,
-            view=self._view,
-            training=training,
-            loop=self._loop,
-            strategy=self._strategy,
-            replica=replica,
-            emulation=Emulation.of(connection.attached, self._header, connection.link, device_waiter(training.model)),
-            pause=pause,
-            saver=self._saver,
-            moments=MomentsSaver(folder, self._header, training.optimizers, reader),
-            late_start=LateStart(
-                training.optimizers if is_late else (),
-                self._rate,
-                self._header,
-                self._run_step,
-                folder if group is None else None,  # all ranks would have to load the moments in the same step
-                self._view,
-            ),
-            loads=self._loads,
-            frozen=frozen,
-            log=self._script_log,
-            exit_handlers=self._exit_handlers,
-            leave_if_told=self.leave_if_told,
-        )
-        self._hooks = StepHooks(
-            training.optimizers,
-            step.prepare,
-            step.complete,
-            begin=step.begin,
-            skipped=self._exit_handlers.step_ended,
-            failed=self._step_failed,
-            counted_index=training.counted_index,
-            check_optimizer=self._guard.check,
-            count_skipped=group is not None,
-            scalers=self._rate.scalers,
-        )
+        self._prepare_exits(user)
+        self._rate = self._scaled_rate()
+        self._watch_model()
+        self._hooks = self._hook_steps(pause)
         if group is not None:
             group.leave_if_told = self.leave_if_told
             group.samples, group.save_state = self._loop.steps.samples_under_way, self._saver.save_together
@@ -527,6 +438,119 @@ class Node:
         """
         if self._attached and os.getpid() == self._pid and self._early_exit.must_stop:
             self._early_exit.end_script()
+
+    def _own_strategy(self, pause: Pause, world: TrainerGroup | None) -> StepStrategy:
+        """Return what the run's algorithm does in each step of a node that has one rank."""
+        context = StepContext(
+            header=self._header,
+            replica=self._replica,
+            daemon_wait=self._daemon_wait,
+            pause=pause,
+            model=self._training.model,
+            optimizers=self._training.optimizers,
+            world=world,
+            samples=self._loop.steps.samples_under_way,
+        )
+        return step_strategy_of(self._connection.attached.algorithm, context)
+
+    def _prepare_exits(self, user: UserState | None) -> None:
+        """Create the saver of the script's state, and the handlers that save that state when the script has to end."""
+        connection, training = self._connection, self._training
+        sharded = self._group is not None and self._group.sharded
+        saver = ShardedStateSaver if sharded else StateSaver
+        self._saver = saver(
+            connection.attached.state_folder,
+            self._header,
+            training.optimizers,
+            connection.step_event,
+            self._frozen,
+            user,
+            None
+            if sharded  # a sharded model is published only while all ranks make steps
+            else LeavingCallbacks(
+                self._replica.flush, lambda: self._daemon_wait.wait(lambda: self._header.command is Command.STOP)
+            ),
+            self._reader,
+            training.copies.averages,
+        )
+        self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
+        self._urgent_save = UrgentSave(self._header, self._interrupted)
+        self._exit_handlers = ExitHandlers(self.detach, always=connection.child is not None, save=self._save_last_state)
+
+    def _scaled_rate(self) -> ScaledRate:
+        """Return what multiplies the optimizers' learning rates, by the gain or by the factor of `scale_lr`."""
+        training = self._training
+        # The gain is the factor on the learning rate that `adascale` measures; it is 0 in a run without `adascale`.
+        if self._view.rate_factor:
+            return ScaledRate(
+                training.optimizers,
+                self._loop.own_batch.rate_factor,
+                scales_decay=True,
+                decay=self._loop.own_batch.decay,
+                run_step=self._run_step,
+                report=functools.partial(setattr, self._header, "ruled_out"),
+            )
+        fixed = GrowingFactor(self._rate_factor, lambda: self._progress().fraction)
+        return ScaledRate([one for one in training.optimizers if training.scale_lr and is_known(one)], fixed)
+
+    def _watch_model(self) -> None:
+        """Start watching what the script does to its model between steps, such as loading or pruning weights."""
+        training = self._training
+        training.copies.averages.joined()
+        self._own_buffers = OwnBuffers(training.model, self._replica.exchanged)
+        self._loads = LoadWatch(
+            training,
+            self._header,
+            self._view,
+            self._wake_daemon,
+            trained=self._view.global_steps + self._view.step > 0,
+            visible=isinstance(self._connection.model_buffer, SharedModelBuffer),
+            flush_log=self._script_log.flush,
+        )
+        self._guard.start(lambda: self._save_last_state() if self._loop.steps.made else None)
+        self._frozen.pruning.start(self.run_id, lambda: self._loop.skipping)
+
+    def _hook_steps(self, pause: Pause) -> StepHooks:
+        """Put together the work of each step, and register it on the optimizers."""
+        connection, training, group = self._connection, self._training, self._group
+        folder, is_late = Path(connection.attached.state_folder), bool(self._view.rate_factor) and self._loop.has_donor
+        step = Step(
+            connection=connection,
+            view=self._view,
+            training=training,
+            loop=self._loop,
+            strategy=self._strategy,
+            replica=self._replica,
+            emulation=Emulation.of(connection.attached, self._header, connection.link, device_waiter(training.model)),
+            pause=pause,
+            saver=self._saver,
+            moments=MomentsSaver(folder, self._header, training.optimizers, self._reader),
+            late_start=LateStart(
+                training.optimizers if is_late else (),
+                self._rate,
+                self._header,
+                self._run_step,
+                folder if group is None else None,  # all ranks would have to load the moments in the same step
+                self._view,
+            ),
+            loads=self._loads,
+            frozen=self._frozen,
+            log=self._script_log,
+            exit_handlers=self._exit_handlers,
+            leave_if_told=self.leave_if_told,
+        )
+        return StepHooks(
+            training.optimizers,
+            step.prepare,
+            step.complete,
+            begin=step.begin,
+            skipped=self._exit_handlers.step_ended,
+            failed=self._step_failed,
+            counted_index=training.counted_index,
+            check_optimizer=self._guard.check,
+            count_skipped=group is not None,
+            scalers=self._rate.scalers,
+        )
 
     def _finish(self) -> Result:
         """Wait until the nodes' models agree, load the common model, and write it to the model file."""

@@ -27,6 +27,7 @@ from unittest.mock import patch
 import adpsgd_node.config as config_module
 import adpsgd_node.daemon.app as app_module
 import adpsgd_node.trainer.attach as attach_module
+from adpsgd_node.daemon.lifecycle import script_runner
 from adpsgd_node.ids import Address
 from adpsgd_node.system import linux
 from lifecycle.clock import DescriptorClockLoop
@@ -100,7 +101,7 @@ class Machine:
             patch.object(app_module, "GrpcTransport", self._transport),
             patch.object(app_module, "HttpServer", _NoServer),
             patch.object(app_module, "CommandFiles", _NoPresence),
-            patch.object(app_module, "Supervisor", _supervisor),
+            patch.object(script_runner, "Supervisor", _supervisor),
             patch.object(attach_module, "trainer_fd", lambda: strand_here().link_fd),  # type: ignore[union-attr]
             # What a script leaves to the next `join` of its process would reach another node's script here.
             patch.object(attach_module.DaemonLink, "keep", lambda _: None),

@@ -1,0 +1,168 @@
+"""Decide what a node that has to end still does for its run, and with which exit code it ends."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.finishing.finish import poisoned_error
+from adpsgd_node.daemon.leaving.drain import Drain, DrainContext, ScriptEnding
+from adpsgd_node.daemon.leaving.finished_run import linger, load_finished_model
+from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
+from adpsgd_node.daemon.lifecycle.script_runner import ScriptRunner
+from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.runtime.stop import Stop
+from adpsgd_node.daemon.script.restart import is_refusal
+from adpsgd_node.daemon.script.supervise import (
+    Exited,
+)
+from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
+from adpsgd_node.errors import RunFinishedError, TrainerError
+from adpsgd_node.telemetry.log import EventLog
+
+
+class Conclusion:
+    """The end of a node's part in its run."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        node: DaemonNode,
+        runner: ScriptRunner,
+        monitoring: Monitoring,
+        stop: Stop,
+        has_defect: Callable[[], bool],
+    ) -> None:
+        """has_defect: returns whether a bug in this program has shown, which ends all waiting."""
+        self._config = config
+        self._node = node
+        self._runner = runner
+        self._monitoring = monitoring
+        self._stop = stop
+        self._has_defect = has_defect
+        self._log = EventLog("app", max_length=MAX_END_LENGTH)
+        self.drain: Drain | None = None
+        """Set when this node begins to leave the run."""
+
+    def wrote_model(self) -> bool:
+        """Return whether this start of the node has ended with the run's model, at the target or before it."""
+        if self._node.run_store.ended_early:
+            return self._node.wrote_model
+        return self._runner.already_finished is None and self._node.run_store.is_finished
+
+    async def run(self) -> int:
+        """Complete the run after its end, or leave it. Returns the exit code. Raises what ended this node."""
+        node, ended = self._node, self._runner.exit
+        if self._stop.asked:
+            await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
+            return await self._leave()
+        if node.script_end_error is not None:
+            await node.checkpointing.final_model_writer.wait_until_written(lambda: self._stop.asked)
+            raise node.script_end_error
+        if node.fatal_error is not None:
+            await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
+            raise node.fatal_error
+        if self._runner.already_finished is not None:
+            return await self._keep_finished(self._runner.already_finished)
+        if ended is not None and not ended.attached:
+            return self._end_unjoined(ended)
+        if node.dropped_model_reason:
+            raise poisoned_error(node.dropped_model_reason, node.training.diverged_gain)
+        trained = node.training.has_model if ended is None else ended.succeeded
+        if node.phase is Phase.FINISHED:
+            await node.checkpointing.final_model_writer.wait_until_written(
+                lambda: self._stop.asked or self._has_defect()
+            )
+            session, limit_s = node.session, self._config.target.finish_timeout_s
+            await linger(
+                node.watch, session.membership, session.finish, session.donor, limit_s, lambda: self._stop.asked
+            )
+            session.best_models.compare()
+        elif trained and self._config.trainer.auto:
+            self._log.warning(
+                "the script ended before the nodes had agreed on their model, so this node has written only a "
+                "checkpoint, and no final model. The run stays open: the same command continues it"
+            )
+        elif trained:
+            self._log.warning(
+                "the script ended without calling node.finish(), so this node has written only a checkpoint, and no "
+                "final model; add node.finish() after the training loop of the script, then start this node again: "
+                "training continues from the checkpoint"
+            )
+        if ended is not None and not ended.succeeded:
+            await node.checkpointing.keep_stopped()
+            return ended.exit_code
+        if self._config.target.stay:
+            await self._stay()
+        if node.phase is not Phase.FINISHED and node.training.has_model:
+            # the run goes on: leaving shares and saves the work done here
+            self._stop.request(0.0, "the script has ended")
+            return await self._leave()
+        return 0
+
+    def _end_unjoined(self, ended: Exited) -> int:
+        """Return the exit code of a script that has never joined. Raises `TrainerError` if it has not failed itself."""
+        if self._node.run.left_open and (ended.succeeded or is_refusal(ended.code, ended.error)):
+            advice = (
+                "the run is open, but the script may have found in its own checkpoint that it has nothing left to "
+                "train: give the script as many epochs as the run. The model trained so far is in "
+                f"{self._config.folder}"
+            )
+        elif not ended.succeeded:
+            return ended.exit_code
+        elif self._config.trainer.auto:
+            advice = "check that the script trains with these arguments, and in its own process"
+        else:
+            advice = (
+                "start the node with --auto, or add adpsgd_node.join(model, optimizer) before the training loop of the "
+                "script"
+            )
+        raise TrainerError(f"script {ended}, so this node did not take part in the run; {advice}")
+
+    async def _leave(self) -> int:
+        """Leave the run. Returns the exit code."""
+        if self._runner.supervisor is not None:
+            self._runner.supervisor.disable_restarts()
+        ending = ScriptEnding(self._node, self._runner.supervisor, lambda: self._runner.is_over)
+        session = self._node.session
+        context = DrainContext(
+            engine=session.engine,
+            peers=session.membership.peers,
+            neighbors=frozenset(session.gossip.neighbors),
+            encoding=session.gossip.final_encoding,
+            leave_samples=session.samples.leave,
+            may_interrupt_step=session.algorithm.averages and not session.algorithm.steps_wait,
+        )
+        self.drain = Drain(self._node, context, self._stop, ending.end_loop, ending.end_script)
+        await self.drain.run()
+        return self._stop.exit_code
+
+    async def _keep_finished(self, verdict: RunFinishedError) -> int:
+        """Leave a finished run unchanged. Returns 0; raises `verdict` if another script than this one finished it."""
+        if verdict.exit_code:
+            raise verdict
+        self._log.notice(str(verdict))
+        if self._config.target.stay:
+            await load_finished_model(self._node, self._node.session.engine)
+            await self._stay()
+        return 0
+
+    async def _stay(self) -> None:
+        """Serve status, metrics and the model until told to stop. Raises the error that ends the node before."""
+        node = self._node
+        if node.run_store.ended_early:
+            self._log.warning(
+                "the scripts have ended before the run's target, so the run stays open: restart the nodes to continue "
+                "it. This node still serves the model and its status page, until you stop this node (--stay)"
+            )
+        else:
+            self._log.notice(
+                "the run is finished; this node still serves the final model and its status page, until you stop this "
+                "node (--stay)"
+            )
+        if self._monitoring.curves is not None:
+            self._monitoring.curves.conclude()
+        await node.watch.until(lambda: self._stop.asked or node.fatal_error is not None or self._has_defect())
+        if node.fatal_error is not None:
+            raise node.fatal_error

@@ -1,0 +1,217 @@
+"""Run the script of a node, and serve the control socket of each of its starts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from adpsgd_node.config import AUTO_VARIABLE, child_environment, join_text
+from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
+from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
+from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
+from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.run.next_commands import PREFIX_VARIABLE
+from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.daemon.script.identity import script_digest
+from adpsgd_node.daemon.script.process_tree import handles_signal
+from adpsgd_node.daemon.script.script import Script, with_hash_seed
+from adpsgd_node.daemon.script.script_output import NamedSink
+from adpsgd_node.daemon.script.supervise import (
+    Connected,
+    Exited,
+    GaveUp,
+    Started,
+    Supervisor,
+    SupervisorConfig,
+    SupervisorEvent,
+)
+from adpsgd_node.daemon.script.terminal import size_variables
+from adpsgd_node.daemon.script.trainer_link import TrainerLink
+from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, command_with
+from adpsgd_node.daemon.script.warning_log import WarningLog
+from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
+from adpsgd_node.errors import AdpsgdError, ConfigError, RunFinishedError
+from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.telemetry.metrics import Metrics
+from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
+
+LINK_END_S = 2.0
+"""How long to wait after the script's end until its control socket has been read to the end."""
+
+
+class ScriptRunner:
+    """The script of a node: one that the daemon supervises, or the one that has started the daemon."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        node: DaemonNode,
+        monitoring: Monitoring,
+        metrics: Metrics,
+        tasks: Tasks,
+        must_end: Callable[[], bool],
+    ) -> None:
+        """must_end: returns whether the node has to end, so that the end of the script is no failure."""
+        self._config = config
+        self._node = node
+        self._monitoring = monitoring
+        self._metrics = metrics
+        self._tasks = tasks
+        self._must_end = must_end
+        self._log = EventLog("app", max_length=MAX_END_LENGTH)
+        self._trainer_host = TrainerHost(node)
+        self.supervisor: Supervisor | None = None
+        """None: this daemon has not started a script."""
+        self._link_task: asyncio.Task[None] | None = None
+        """Serves the control socket of the script that the supervisor started last."""
+        self.exit: Exited | None = None
+        """How the last attempt to run the script ended; None: it still runs, or this daemon did not start it."""
+        self._steps_before = 0
+        """Steps in the model buffer's header when the running script attached."""
+        self.is_over = False
+        """Whether the script has ended, and is not started again."""
+        self.already_finished: RunFinishedError | None = None
+        """Why the script was not started."""
+        self.why_given_up = ""
+        """Why the script was not started again after a failure; empty if it has not been given up."""
+
+    def serve_starter(self, starter: socket.socket) -> None:
+        """Serve the trainer that has started this daemon."""
+        self._tasks.start("trainer link", self._serve_trainer(starter))
+
+    def supervise(self, command: tuple[str, ...], output: NamedSink, *, for_people: bool) -> None:
+        """Start the script under a supervisor.
+
+        command: arguments for python. output: receives the script's output, which has no prefix if it is `for_people`.
+        """
+        script = Script.of(command).unchanged(self._config.run) if self._config.trainer.auto else Script.of(command)
+        self._node.script, self._node.training.script_command = script_digest(command), command
+        prefix_columns = 0 if for_people else output.prefix_columns
+        environment = child_environment(overrides=size_variables(prefix_columns))
+        if self._config.trainer.auto:
+            environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
+        environment.pop(PREFIX_VARIABLE, None)
+        typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]
+        self.supervisor = Supervisor(
+            script,
+            output,
+            self._on_script,
+            environment=with_hash_seed(environment, self._config.run),
+            config=SupervisorConfig(
+                terminal=True, max_restarts=self._config.max_restarts, auto=self._config.trainer.auto
+            ),
+            warnings=WarningLog(partial(command_with, typed=typed, config=self._config, by_token=bool(join_text()))),
+        )
+        self._tasks.start("supervise", self._run_script(self.supervisor))
+
+    async def _run_script(self, supervisor: Supervisor) -> None:
+        """Run the script to its final end, unless its run is finished already."""
+        if await confirm_finished_with_peers(self._node):
+            self.already_finished = self._node.run_store.finished_error(self._node.script)
+            self.is_over = True
+            self._node.watch.notify()
+            return
+        try:
+            self.exit = await supervisor.run()
+        except AdpsgdError as error:
+            self._node.fail(error)
+        if self._link_task is not None:  # the script's last message says how the run ended
+            await asyncio.wait({self._link_task}, timeout=LINK_END_S)
+        self.is_over = True
+        self._node.watch.notify()
+
+    def _on_script(self, event: SupervisorEvent) -> None:
+        """Log and record a start or end of the script, and serve the control socket of a new one."""
+        if isinstance(event, Exited) and self._node.script_end_error is not None and self.supervisor is not None:
+            self.supervisor.disable_restarts()  # a restarted script would end in the same way
+        if isinstance(event, Exited):  # also for a script that has never attached
+            self._metrics.trainer_exited()
+        self._monitoring.report.evidence_collector.script_changed(event, asyncio.get_running_loop().time())
+        match event:
+            case Started(pid, link, attempt):
+                self._log.info("script started", pid=pid, attempt=attempt)
+                self._monitoring.report.restarts = attempt - 1
+                self._metrics.trainer_started(restarted=attempt > 1)
+                self._link_task = self._tasks.start(f"trainer link {attempt}", self._serve_trainer(link))
+            case Connected(link) if self._node.link is not None and self._node.link.pid:
+                second = ConfigError(
+                    "another process of this script has joined already: let only one of its processes train"
+                )
+                with link, contextlib.suppress(OSError):  # it has ended
+                    link.send(pack(Failed(type(second).__name__, str(second))))
+            case Connected(link):
+                self._link_task = self._tasks.start("trainer link by path", self._serve_trainer(link))
+            case Exited() if event.succeeded or self._must_end():
+                self._log.info(f"script {event}", ran_s=event.ran_s)
+            case Exited():
+                pass  # the next event, a restart or giving up, is logged
+            case GaveUp(last, restarts, why) if why:
+                self._node.failed = not self._must_end()
+                self.why_given_up = f"the script {last} and was not started again: {why}"
+                self._log.error(f"script {last}; it is not started again: {why}", restarts=restarts)
+            case GaveUp(last, restarts):
+                self._node.failed = not self._must_end()
+                no_more = (
+                    f"--max-restarts {self._config.max_restarts} allows no more restarts"
+                    if self._config.max_restarts == self._config.trainer.max_restarts
+                    else "with --algorithm allreduce the other nodes cannot wait for it"
+                )
+                self.why_given_up = f"the script {last} and was not started again, because {no_more}"
+                self._log.error(
+                    f"script {last}; it is not started again, because {no_more}. {last.advice}, then start this node "
+                    "again",
+                    restarts=restarts,
+                )
+
+    async def _serve_trainer(self, link_socket: socket.socket) -> None:
+        """Serve the control socket of one trainer until the trainer ends."""
+        node = self._node
+        host = self._trainer_host.link_host()
+        host = replace(host, attach=partial(self._attach, host.attach), stepped=partial(self._stepped, host.stepped))
+        link = TrainerLink(link_socket, host, self._on_attach)
+        node.link = link
+        try:
+            await link.serve()
+        finally:
+            if self.supervisor is None:
+                self.is_over = True
+            node.watch.notify()
+
+    def _attach(
+        self, attach: Callable[[Attach], tuple[ModelBuffer, Attached]], frame: Attach
+    ) -> tuple[ModelBuffer, Attached]:
+        """Attach a trainer by `attach`, the callback of `TrainerHost`, and note from which step it goes on."""
+        model_buffer, attached = attach(frame)
+        model_buffer.header.drain_timeout_s = self._config.drain_timeout_s
+        self._monitoring.hang_detector.begin(model_buffer.header.step)
+        self._steps_before = model_buffer.header.step
+        return model_buffer, attached
+
+    def _stepped(self, stepped: Callable[[], None]) -> None:
+        """Inform the supervisor that the script makes steps, then call `stepped`, the callback of `TrainerHost`."""
+        model_buffer = self._node.training.model_buffer
+        if self.supervisor is not None and model_buffer is not None and model_buffer.header.step > self._steps_before:
+            self.supervisor.mark_stepped()
+        stepped()
+
+    def _on_attach(self) -> None:
+        """Inform the supervisor that the script has called `adpsgd_node.join`."""
+        if self.supervisor is not None:
+            self.supervisor.mark_attached()
+
+    def offer_signal(self, number: signal.Signals) -> bool:
+        """Pass SIGUSR1 or SIGUSR2 on to the script if the script handles it; return whether it does."""
+        trainer_pid = self._node.link.pid if self._node.link is not None else 0
+        if self.supervisor is not None:
+            return self.supervisor.offer_signal(number, trainer_pid)
+        # The script has started this daemon, so the signal was sent to all its processes, and it has got its own.
+        return handles_signal(trainer_pid, number)
