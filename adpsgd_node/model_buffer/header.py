@@ -213,6 +213,12 @@ class Header(ctypes.Union):
 
     busy = _Text(_TRAINER + 96, BUSY_BYTES)
     """What the script does instead of making steps, such as "validation"; empty if it should be making steps."""
+    awaited = _Field(_TRAINER + 728, WHOLE, int)
+    """Number of open `node.busy` blocks. If `busy` is set without one, the node has noticed the pause by itself."""
+    pauses = _Field(_TRAINER + 736, WHOLE, int)
+    """Incremented when a pause begins, which shows that a script without steps still gets on."""
+    usual_pause_s = _Field(_TRAINER + 744, REAL, float)
+    """The longest earlier pause of the kind that is under way, in seconds; 0 means unknown."""
 
     receiving = _Field(_TRAINER + 160, WHOLE, int)
     """1 while a trainer with a staged model buffer accepts deltas; the daemon sets it to 0 once the trainer is gone."""
@@ -368,6 +374,8 @@ class Header(ctypes.Union):
     """1 once the daemon was told to leave. Telling the daemon a second time would make it hurry."""
     exit_code = _Field(_DAEMON + 136, WHOLE, int)
     """Exit code of the node once it leaves, and of the script."""
+    result_is_fixed = _Field(_DAEMON + 496, WHOLE, int)
+    """1 if the daemon has the run's result apart from the script's model, so that the script cannot change it."""
     copies = _Field(_DAEMON + 144, WHOLE, int)
     """Incremented each time that the daemon has replaced this node's model with a peer's model."""
     replace = _Field(_DAEMON + 504, WHOLE, int)

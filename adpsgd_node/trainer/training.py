@@ -56,7 +56,9 @@ class Restored:
     """Whether the model is a copy of another node's."""
     follows_counters: bool = True
     """See `Go.follows_counters`."""
+    edits: int = 0
+    """See `Go.edits`."""
 
     def with_origin(self, go: Go) -> Restored:
         """Add what the daemon has said of the model and the run."""
-        return replace(self, has_donor=bool(go.donor), follows_counters=go.follows_counters)
+        return replace(self, has_donor=bool(go.donor), follows_counters=go.follows_counters, edits=go.edits)

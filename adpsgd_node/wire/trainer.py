@@ -20,6 +20,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
+from adpsgd_node.core.project_code import MAX_FILES
 from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
@@ -152,6 +153,10 @@ class Attach:
     """What nodes compare, as `SelfReport.trains`."""
     code: Annotated[bytes, Rule(_read_code)] = b""
     """What the script has imported, from `wire.code.encode_imported`; empty: not known."""
+    code_paths: Annotated[tuple[bytes, ...], many(AS_IS, MAX_FILES)] = ()
+    """The absolute path of each file in `code`, in the order of their sorted names."""
+    unseeded: Annotated[tuple[str, ...], many(_TEXT)] = ()
+    """The modules from whose random generators the script draws with the seed that `--auto` has given them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -236,6 +241,8 @@ class Go:
     follows_counters: bool = True
     """Whether the counters of an unchanged script follow the run. They do not in a run that began under version 0.4.0
     or earlier."""
+    edits: int = 0
+    """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +269,8 @@ class Agreed:
     best: str = ""
     """File with the model of the run's best evaluation, which is the result; empty: the model agreed on is the
     result."""
+    written: str = ""
+    """The final model's file if that was written before this script started, and must stay as it is; else empty."""
 
 
 @dataclass(frozen=True, slots=True)
