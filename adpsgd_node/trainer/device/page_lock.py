@@ -25,6 +25,15 @@ _locks: weakref.WeakValueDictionary[tuple[int, int, int], PageLock] = weakref.We
 """The locks of this process, by the `id` of their device module, and the address and size of their memory."""
 
 
+def lockable_memory(size_bytes: int) -> npt.NDArray[np.uint8]:
+    """Return new memory that may be page-locked: a shared mapping, as the model buffer is.
+
+    Linux cannot share locked private pages until they are written. It would copy them at each `fork`, and so for each
+    DataLoader worker in each epoch.
+    """
+    return np.frombuffer(mmap.mmap(-1, size_bytes, mmap.MAP_SHARED), np.uint8)
+
+
 class PageLock:
     """One range of host memory, which is locked in parts as long as a copy engine uses it."""
 

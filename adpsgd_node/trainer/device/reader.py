@@ -28,6 +28,7 @@ import numpy.typing as npt
 import torch
 
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
+from adpsgd_node.trainer.device.page_lock import lockable_memory
 from adpsgd_node.trainer.device.spans import views
 
 POLL_INTERVAL_S = 0.02
@@ -190,7 +191,7 @@ class _Staging:
     """The page-locked memory for the pieces of one device, and the engine that copies to it."""
 
     def __init__(self, device: torch.device, make_engine: MakeEngine, piece_bytes: int) -> None:
-        memory = np.empty(PIECES * piece_bytes, np.uint8)
+        memory = lockable_memory(PIECES * piece_bytes)
         self.engine = make_engine(memory, device)
         self.free = np.split(memory, PIECES)
 
