@@ -156,6 +156,7 @@ def _begin(tell: int, files: list[int], environment: Mapping[str, str], folder: 
         os._exit(0)
     os.close(tell)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a suite that runs in the background ignores it
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # likewise under nohup
     os.setsid()
     os.chdir(folder)
     for number, file in enumerate(files[:3]):

@@ -37,8 +37,8 @@ from support.patience import on_clock, patiently
 
 TRAINER = Path(numpy_trainer.__file__)
 COMMAND = str(Path(sys.executable).with_name("adpsgd-node"))
-AS_IN_A_TERMINAL = ("env", "--default-signal=INT")
-"""A suite that runs in the background ignores SIGINT, and its children would inherit that."""
+AS_IN_A_TERMINAL = ("env", "--default-signal=INT,HUP")
+"""A suite that runs in the background ignores SIGINT, and under nohup SIGHUP. Its children would inherit that."""
 
 SLOW_IMPORTS = {
     "adpsgd_node": "adpsgd_node.trainer.join",
