@@ -20,6 +20,7 @@ from adpsgd_node.checkpoint.stored_model import index_path, written_path
 from adpsgd_node.config import child_environment, runtime_dir
 from adpsgd_node.errors import BindError
 from adpsgd_node.settings.setting import choice
+from adpsgd_node.tasks.history import HISTORY_FILE
 
 HOST = "127.0.0.1"
 FIRST_PORT, LAST_PORT = 20_000, 29_999
@@ -142,7 +143,7 @@ class Cluster:
         folder = (self._plan.output / name).absolute()
         log = folder.with_name(f"{name}.log")
         folder.mkdir(parents=True, exist_ok=True)
-        for stale in (MODEL_FILE, index_path(folder / MODEL_FILE).name, RESULT_FILE, RUN_FILE):
+        for stale in (MODEL_FILE, index_path(folder / MODEL_FILE).name, RESULT_FILE, RUN_FILE, HISTORY_FILE):
             (folder / stale).unlink(missing_ok=True)  # of an earlier demo: must not be taken for this one's
         shutil.rmtree(folder / "checkpoints", ignore_errors=True)  # or the nodes would resume from them
         environment = child_environment(overrides={"XDG_RUNTIME_DIR": str(self._runtime)})
@@ -167,11 +168,15 @@ class Cluster:
 
 def free_ports(count: int) -> list[int]:
     """Return free ports. Raises `BindError` when there are too few."""
+    from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET  # late: imports gRPC
+
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for port in random.sample(range(FIRST_PORT, LAST_PORT + 1), MAX_PORT_TRIES):
             if len(found) == count:
                 return found
+            if any(abs(port - other) == BULK_PORT_OFFSET for other in found):
+                continue  # a node at the lower port would take the higher one as its second port
             candidate = held.enter_context(socket.socket())
             try:
                 candidate.bind((HOST, port))

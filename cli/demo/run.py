@@ -10,26 +10,36 @@ from adpsgd_cli.demo.history import ProgressHistory, draw, poll
 from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.demo.verdict import format_result, summarize
 from adpsgd_cli.demo.view import View
-from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.errors import AdpsgdError, BindError
 
 POLL_INTERVAL_S = 0.5
 KILL_AT_FRACTION = 0.5
 PLOT_FILE = "plot.png"
+MAX_STARTS = 4
+"""How often the nodes are started, if other programs take their ports first."""
 
 
 class OutOfTimeError(AdpsgdError):
     """The nodes had not finished within the plan's time."""
 
 
+class _PortTakenError(AdpsgdError):
+    """A node could not listen at a port that was free when it was chosen."""
+
+
 class ClusterRun:
     """One run of a plan's nodes, and what has happened so far."""
 
     def __init__(self, plan: DemoPlan, view: View) -> None:
-        self.cluster = Cluster(plan)
-        self.history = ProgressHistory()
-        self.killed_at_s: float | None = None
         self._plan = plan
         self._view = view
+        self._reset()
+
+    def _reset(self) -> None:
+        """Forget any earlier start, so that it counts in no result."""
+        self.cluster = Cluster(self._plan)
+        self.history = ProgressHistory()
+        self.killed_at_s: float | None = None
         self._started_s = time.monotonic()
 
     @property
@@ -41,6 +51,17 @@ class ClusterRun:
 
         Raises `AdpsgdError` when a node fails, or `OutOfTimeError`. No node runs afterwards.
         """
+        for _ in range(MAX_STARTS - 1):
+            try:
+                return await self._run_once(poll_interval_s)
+            except _PortTakenError:
+                # All nodes start again: the port may be their seed's, and a late node would distort a comparison.
+                self._view.say("another program has taken a node's port; starting the nodes again on other ports")
+                self._reset()
+        return await self._run_once(poll_interval_s)
+
+    async def _run_once(self, poll_interval_s: float) -> None:
+        """Like `run`, with one choice of ports."""
         try:
             await self.cluster.start()
             while running := await self._poll():
@@ -58,6 +79,9 @@ class ClusterRun:
         """Record and show the state of the nodes; return those that still run."""
         await poll(self.cluster, self.history, self.elapsed_s)
         self._view.update(self.cluster, self.history, self.elapsed_s)
+        for node in self.cluster.survivors:  # first, as other nodes may have failed for lack of this one
+            if node.returncode == BindError.exit_code:
+                raise _PortTakenError(_with_log(node.failure, node, self._plan))
         for node in self.cluster.survivors:
             if node.returncode not in (None, 0):
                 raise AdpsgdError(_with_log(node.failure, node, self._plan))

@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -22,11 +22,13 @@ from adpsgd_cli.demo.cluster import Cluster, NodeProcess, free_ports
 from adpsgd_cli.demo.command import cancel_on_signal
 from adpsgd_cli.demo.history import ProgressHistory, draw
 from adpsgd_cli.demo.plan import DemoPlan
+from adpsgd_cli.demo.run import MAX_STARTS, ClusterRun
 from adpsgd_cli.demo.verdict import format_result, read_result, relative_distance, summarize, widest_distance
 from adpsgd_cli.demo.view import line, table
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.errors import AdpsgdError, BindError
 from adpsgd_node.ids import NodeId
+from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET
 from adpsgd_node.wire.admin import Status
 from support.status import example_status
 from support.stored_tensors import StoredTensor, write_model
@@ -93,6 +95,36 @@ def test_free_ports_are_distinct_and_free() -> None:
     for port in ports:
         with socket.socket() as listener:
             listener.bind(("127.0.0.1", port))
+
+
+def test_no_free_port_is_the_second_port_of_another() -> None:
+    ports = set(free_ports(400))
+    assert not ports & {port + BULK_PORT_OFFSET for port in ports}
+
+
+@pytest.mark.parametrize("codes", [[BindError.exit_code, 0], [BindError.exit_code] * MAX_STARTS, [1]])
+async def test_nodes_start_again_on_other_ports_only_if_a_port_was_taken(
+    cluster, monkeypatch, codes: list[int]
+) -> None:
+    addresses: list[str] = []
+
+    async def start_node(_, name: str, address: str, http: str, seeds: list[str]) -> NodeProcess:
+        code = 0
+        if name == "node-1":
+            code = codes[len(addresses)]
+            addresses.append(address)
+        return dataclasses.replace(cluster.nodes[name], address=address, process=Mock(returncode=code))
+
+    ports = iter(range(20_000, 21_000))
+    monkeypatch.setattr("adpsgd_cli.demo.cluster.free_ports", lambda count: [next(ports) for _ in range(count)])
+    monkeypatch.setattr(Cluster, "_start_node", start_node)
+    run = ClusterRun(Mock(nodes=3, names=list(cluster.nodes), victim=None), Mock())
+    if codes[-1]:
+        with pytest.raises(AdpsgdError, match=f"node-1 failed with exit code {codes[-1]}"):
+            await run.run(0.0)
+    else:
+        await run.run(0.0)
+    assert len(set(addresses)) == len(codes)
 
 
 async def test_killed_node_takes_its_trainer_with_it_and_stopping_leaves_nothing_behind(cluster, tmp_path) -> None:
