@@ -10,8 +10,11 @@ STAMP := $(VENV)/.ready
 DEMO_STAMP := $(VENV)/.ready-for-demo
 PROTOS := $(wildcard proto/adpsgd_node/wire/v1/*.proto)
 # Generated code runs with the protobuf that it is of and with later ones: the compiler is that of the oldest we take.
-PROTOC_FOLDER := build/protoc-1.72.2
+PROTOC_FOLDER := build/protoc-1.71.2
 PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
+# The generated check of protobuf's version would make early releases of protobuf 6 warn in every process, for each file.
+# pip checks that version instead.
+WITHOUT_VERSION_CHECK := sed -i '/import runtime_version/d; /^_runtime_version.Validate/,/^)/d'
 
 .PHONY: setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
@@ -137,8 +140,9 @@ check-code: $(STAMP) build/types/adpsgd_cli
 	$(MAKE) --no-print-directory proto-check
 
 # Install the wheel into environments that users have, and train README's script on two nodes in each; needs micromamba.
-# ONLY=a,b: of conda-3.11, conda-3.14, torch-2.4 and uv-3.13. ENVIRONMENTS=FOLDER keeps them for later runs, by default
-# /var/tmp/adpsgd-node-pythons-UID; delete it to get newer versions. FULL=1: with all of the script's data.
+# ONLY=a,b: of conda-3.11, conda-3.14, torch-2.4, uv-3.13, colab, runpod and managed. ENVIRONMENTS=FOLDER keeps them for
+# later runs, by default /var/tmp/adpsgd-node-pythons-UID; delete it to get newer versions.
+# FULL=1: with all of the script's data.
 check-pythons:
 	@PYTHONPATH=tests $(PYTHON) -m pythons $(if $(ONLY),--only=$(ONLY)) $(if $(ENVIRONMENTS),--folder=$(ENVIRONMENTS)) \
 	  $(if $(FULL),--full)
@@ -194,11 +198,12 @@ build/types/adpsgd_cli:
 	ln -sfn ../../cli $@
 
 $(PROTOC_FOLDER):
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $@ grpcio-tools==1.72.2
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $@ grpcio-tools==1.71.2
 
 # Generate the protobuf code anew; it is committed.
 proto: $(STAMP) $(PROTOC_FOLDER)
 	$(PROTOC) --python_out=. --pyi_out=. $(PROTOS)
+	$(WITHOUT_VERSION_CHECK) adpsgd_node/wire/v1/*_pb2.py
 
 # Give the Prometheus operator the rules as they are in rules.yml. DOCS=https://... is where your people read docs/: the
 # links of alerts lead there.
@@ -211,6 +216,7 @@ rules:
 proto-check: $(STAMP) $(PROTOC_FOLDER)
 	@set -e; folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; \
 	$(PROTOC) --python_out="$$folder" --pyi_out="$$folder" $(PROTOS); \
+	$(WITHOUT_VERSION_CHECK) "$$folder"/adpsgd_node/wire/v1/*_pb2.py; \
 	diff -r -x __init__.py -x __pycache__ "$$folder/adpsgd_node/wire/v1" adpsgd_node/wire/v1 \
 	  || { echo "generated protobuf code is stale: run make proto"; exit 1; }; \
 	echo "generated protobuf code is up to date"

@@ -113,5 +113,7 @@ def _validity(certificates: Certificates) -> tuple[float, float]:
     """Return when the node's certificate begins and ends to be valid, in seconds since 1970."""
     from cryptography import x509  # late: only nodes with a key need it
 
-    own = x509.load_pem_x509_certificate(certificates.chain)
-    return own.not_valid_before_utc.timestamp(), own.not_valid_after_utc.timestamp()
+    from adpsgd_node.net.tls.authority_source import validity
+
+    begins, expires = validity(x509.load_pem_x509_certificate(certificates.chain))
+    return begins.timestamp(), expires.timestamp()

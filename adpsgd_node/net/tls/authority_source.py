@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography import x509
@@ -17,6 +18,14 @@ from adpsgd_node.text import read_text
 MAX_FILE_BYTES = 1 << 20
 """Largest certificate file in bytes; a bundle of all public authorities has a quarter of that."""
 READ_AGAIN_S = 3600.0
+
+
+def validity(certificate: x509.Certificate) -> tuple[datetime, datetime]:
+    """Return when a certificate begins and ends to be valid."""
+    if hasattr(certificate, "not_valid_after_utc"):
+        return certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    # cryptography 41 has only these, which are in UTC but lack a time zone. Later versions warn of their use.
+    return certificate.not_valid_before.replace(tzinfo=UTC), certificate.not_valid_after.replace(tzinfo=UTC)
 
 
 class AuthoritySource(CertificateSource):
@@ -48,7 +57,7 @@ class AuthoritySource(CertificateSource):
                 f"--tls-key: {self._key} is not the key of the certificate in {self._certificate}: give the private "
                 "key for which this certificate was issued"
             )
-        expires = own.not_valid_after_utc
+        begins, expires = validity(own)
         if expires.timestamp() <= time.time():
             raise ConfigError(
                 f"--tls-cert: {self._certificate} expired on {expires:%Y-%m-%d %H:%M} UTC: renew this certificate"
@@ -66,7 +75,7 @@ class AuthoritySource(CertificateSource):
             roots=roots_text.encode(),
             server_name="",
             names=names,
-            begins_at=own.not_valid_before_utc.timestamp(),
+            begins_at=begins.timestamp(),
             expires_at=expires.timestamp(),
             made_at=time.time(),
             renew_after_s=READ_AGAIN_S,

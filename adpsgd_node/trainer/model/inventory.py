@@ -27,7 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
-from importlib.metadata import requires, version
+from importlib.metadata import version
 from itertools import chain, pairwise
 
 import safetensors.torch
@@ -388,5 +388,4 @@ def dtype_problem(dtype: torch.dtype) -> str:
             return ""
     except (SafetensorError, KeyError, AttributeError):  # versions differ in the error
         pass
-    wanted = next(each for each in requires("adpsgd-node") or () if each.startswith("safetensors"))
-    return f"the installed safetensors {version('safetensors')} cannot read: run pip install '{wanted}'"
+    return f"the installed safetensors {version('safetensors')} cannot read: run pip install 'safetensors>=0.7'"

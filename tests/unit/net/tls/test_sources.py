@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import datetime as dt
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.net.tls import certificates as certificates_module
-from adpsgd_node.net.tls.authority_source import AuthoritySource
+from adpsgd_node.net.tls.authority_source import AuthoritySource, validity
 from adpsgd_node.net.tls.run_key import RENEW_S, VALIDITY_S, KeySource, issue, new_key, read_keys, rotate
 from support.authority import Authority, key_file
 
@@ -20,11 +21,17 @@ def looks_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(certificates_module, "POLL_INTERVAL_S", 0.0)
 
 
+def test_the_times_of_cryptography_41_are_read_as_utc() -> None:
+    old = SimpleNamespace(not_valid_before=dt.datetime(2030, 1, 1), not_valid_after=dt.datetime(2030, 1, 2))
+    assert validity(old) == (dt.datetime(2030, 1, 1, tzinfo=dt.UTC), dt.datetime(2030, 1, 2, tzinfo=dt.UTC))
+
+
 def test_certificate_counts_for_a_day_both_ways_and_is_renewed_before(tmp_path: Path) -> None:
     made = issue((new_key(),), now=1_800_000_000.0)
     (certificate,) = x509.load_pem_x509_certificates(made.chain)
-    assert certificate.not_valid_before_utc.timestamp() == 1_800_000_000 - VALIDITY_S
-    assert certificate.not_valid_after_utc.timestamp() == 1_800_000_000 + VALIDITY_S == made.expires_at
+    begins, expires = validity(certificate)
+    assert begins.timestamp() == 1_800_000_000 - VALIDITY_S
+    assert expires.timestamp() == 1_800_000_000 + VALIDITY_S == made.expires_at
     assert made.renew_after_s == RENEW_S < VALIDITY_S / 2
 
 

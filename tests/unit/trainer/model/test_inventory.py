@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
-import re
 from pathlib import Path
 from typing import Any
 
@@ -243,9 +241,8 @@ def test_dtype_that_an_old_library_cannot_read_is_refused_by_name(monkeypatch: p
     model = nn.Linear(2, 1)
     take_inventory(model)
     model.register_buffer("wave", torch.zeros(2, dtype=torch.complex64))
-    wanted = next(each for each in importlib.metadata.requires("adpsgd-node") or () if "safetensors" in each)
     try:
-        with pytest.raises(ModelError, match=f"wave is complex64.* 0.5.3 .*'{re.escape(wanted)}'"):
+        with pytest.raises(ModelError, match="wave is complex64.* 0.5.3 .*'safetensors>=0.7'"):
             take_inventory(model)
     finally:
         dtype_problem.cache_clear()
