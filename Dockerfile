@@ -72,6 +72,9 @@ ENV PATH=/opt/adpsgd/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     HOME=/runs
 
+# GKE mounts NVIDIA's driver here, where the loader does not look by itself. torch would then see no GPU.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64
+
 USER 10001:10001
 WORKDIR /runs
 VOLUME ["/runs"]

@@ -188,7 +188,8 @@ CONTAINERS ?= docker
 check-image:
 	@CONTAINERS="$(CONTAINERS)" $(PYTHON) k8s/check_image.py $(IMAGE)
 
-# The dev overlay on the cluster that kubectl points to, which must have the image: deleted pods, scaling, rolling.
+# The dev overlay on the cluster that kubectl points to, which must have the image: deleted pods, scaling, rolling. Then an
+# unchanged script on 3, 4 and 2 pods, beside a Prometheus; PROMETHEUS_IMAGE names another image for that.
 e2e-kube: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python k8s/e2e
 

@@ -120,6 +120,8 @@ spec:
               mountPath: /run/adpsgd
             - name: tmp
               mountPath: /tmp
+            - name: shm
+              mountPath: /dev/shm
       volumes:
         - name: config
           configMap:
@@ -137,6 +139,12 @@ spec:
         - name: tmp
           emptyDir:
             sizeLimit: 1Gi
+        # For the script's DataLoader workers: the runtime's own 64 MiB end them with a bus error. Only what they use
+        # counts as the pod's memory.
+        - name: shm
+          emptyDir:
+            medium: Memory
+            sizeLimit: 4Gi
   # Checkpoints, the finished model, logs of the script, and the file that numbers the node's lives. A checkpoint has 12
   # bytes per parameter (with Adam), two are kept and a third is written. A template cannot be changed later.
   volumeClaimTemplates:

@@ -4,7 +4,7 @@ The image adpsgd-node:0.5.0 must be there, and nothing of an earlier run in the 
 last line of stdout is one JSON object. Everything is removed at the end, unless `--keep`.
 
 KUBECTL names another kubectl; RENDER_FILTER a command that the manifests pass through, for a cluster that is older than
-they are.
+they are. At the end, the user-script overlay trains beside a Prometheus, whose image PROMETHEUS_IMAGE may name.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import time
 from datetime import UTC, datetime
 
 import ledger
+import user_script
 from kube import (
     BEGAN_S,
     KUBECTL,
@@ -64,7 +65,6 @@ LEFT = "has left the run in good order."
 DRAINED = re.compile(r"this node has stopped cleanly\. took_s=([\d.]+)")
 JOINED = re.compile(r"joined the run\b.*through=([\d.]+):7400")
 MODEL, RESULT = "/runs/digits/model.safetensors", "/runs/digits/result.json"
-OWN = "adpsgd-e2e-script"
 LONG_RUN = ("ADPSGD_RUN=e2e", "ADPSGD_EPOCHS=100000", "ADPSGD_CHECKPOINT_INTERVAL_S=10")
 
 
@@ -309,20 +309,8 @@ def names_come_late() -> None:
     check("they joined through names", any("through=adpsgd-" in kubectl("logs", pod) for pod in names(3)))
 
 
-def own_script() -> None:
-    """A script from a ConfigMap, in a namespace of its own."""
-    scale(0)
-    wait("all have gone", lambda: gone(*names(3)))
-    kubectl("create", "namespace", OWN)
-    apply("user-script", "--namespace", OWN)
-    wait("the user's script has trained", lambda: all(status(pod, OWN)["phase"] == "finished" for pod in names(3)))
-    ended = [status(pod, OWN) for pod in names(3)]
-    check("by three members of another run", all(alive(each) == names(3) and each["step"] for each in ended))
-    kubectl("delete", "namespace", OWN, "--wait=false")
-
-
 def tear_down() -> None:
-    kubectl("delete", "namespace", OWN, "--ignore-not-found", "--wait=false")
+    kubectl("delete", "namespace", user_script.NAMESPACE, "--ignore-not-found", "--wait=false")
     for kind in ("statefulset", "service", "serviceaccount", "configmap", "pvc", "secret"):
         kubectl("delete", kind, "-l", LABEL, "--ignore-not-found", "--wait=false")
 
@@ -347,7 +335,9 @@ def run() -> Status:
     a_volume_is_lost("adpsgd-1")
     rolled(result)
     names_come_late()
-    own_script()
+    scale(0)
+    wait("all have gone", lambda: gone(*names(3)))
+    user_script.train(result)
     return result
 
 

@@ -84,10 +84,11 @@ def make_key(*options: str) -> None:
         kubectl(*options, "label", "secret", "adpsgd-key", LABEL)  # goes with the rest; one that was there stays
 
 
-def apply(overlay: str, *options: str) -> None:
+def apply(overlay: str, *options: str, edit: Callable[[str], str] = str) -> None:
+    """Apply an overlay. edit: changes the text of its manifests first."""
     kustomize = ["kubectl", "kustomize", str(OVERLAYS / overlay)]
     rendered = subprocess.run(kustomize, capture_output=True, text=True, check=True).stdout
-    filtered = subprocess.run(RENDER_FILTER, input=rendered, capture_output=True, text=True, check=True).stdout
+    filtered = subprocess.run(RENDER_FILTER, input=edit(rendered), capture_output=True, text=True, check=True).stdout
     make_key(*options)
     kubectl(*options, "apply", "--validate=false", "-f", "-", stdin=filtered)
 

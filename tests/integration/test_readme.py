@@ -145,6 +145,7 @@ def test_two_machines_that_do_what_readme_says_train_one_run(nodes: Nodes, hosts
     assert told[0]["samples"] == told[1]["samples"]
     assert int(told[0]["samples"]) >= SAMPLES
     assert [host.address for host in two if not (host.clone / "model.pt").exists()] == []
+    page.take("kubectl apply")  # needs a cluster: `make e2e-kube` applies and scales the same overlay
     assert page.blocks == [], "these are on the page, and nothing runs them"
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
+from support.typed_page import PageCodeBlocks
 
 ROOT = Path(__file__).parents[2]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -76,6 +78,18 @@ def test_its_settings_are_known_and_leave_a_node_time_to_leave(settings: str, ki
     config = file_config(settings)
     assert config.network.secure
     assert kill_after_s(killer, pattern) >= config.drain_timeout_s + LEAST_MARGIN_S
+
+
+def test_a_users_script_has_the_settings_of_the_base_but_runs_unchanged_and_without_a_target() -> None:
+    base, own = file_config("k8s/base/node.toml"), file_config("k8s/overlays/user-script/node.toml")
+    assert base.target.epochs == 20, "users' overlays inherit it"
+    assert own == replace(base, target=replace(base.target, epochs=None), trainer=replace(base.trainer, auto=True))
+    assert "adpsgd" not in (ROOT / "k8s/overlays/user-script/train.py").read_text()
+
+
+def test_readme_scrapes_the_pods_as_the_whole_configuration_does() -> None:
+    shown = PageCodeBlocks((ROOT / "README.md").read_text(), "yaml").take("scrape_configs")
+    assert shown in (ROOT / "deploy/prometheus-kubernetes.yml").read_text()
 
 
 def test_systemd_gives_up_a_node_that_cannot_join_any_more() -> None:

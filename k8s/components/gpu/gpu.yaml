@@ -26,12 +26,3 @@ spec:
               cpu: "8"
               memory: 32Gi
               nvidia.com/gpu: "1"
-          volumeMounts:
-            - name: shm
-              mountPath: /dev/shm
-      volumes:
-        # For the script's DataLoader workers: the runtime's own 64 MiB end them with a bus error. Counts as the pod's memory.
-        - name: shm
-          emptyDir:
-            medium: Memory
-            sizeLimit: 4Gi

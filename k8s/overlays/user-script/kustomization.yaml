@@ -5,6 +5,10 @@ kind: Kustomization
 resources:
   - ../../base
 configMapGenerator:
+  - name: adpsgd
+    behavior: replace
+    files:
+      - node.toml
   - name: adpsgd-script
     files:
       - train.py
