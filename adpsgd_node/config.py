@@ -29,6 +29,7 @@ __all__ = [
     "AUTO_VARIABLE",
     "ENVIRONMENT_PREFIX",
     "JOIN_VARIABLE",
+    "REPEATED_VARIABLE",
     "Setting",
     "auto_options",
     "child_environment",
@@ -37,6 +38,7 @@ __all__ = [
     "configure_grpc",
     "given_settings",
     "is_launched",
+    "is_repeated",
     "join_text",
     "keep_process_on_nccl_error",
     "launched_rank",
@@ -55,6 +57,8 @@ ENVIRONMENT_PREFIX = "ADPSGD_"
 JOIN_VARIABLE = "ADPSGD_JOIN"
 AUTO_VARIABLE = "_ADPSGD_AUTO_OPTIONS"
 """Carries `AutoOptions` from a node to its script. Launchers pass the environment on to all ranks."""
+REPEATED_VARIABLE = "_ADPSGD_REPEATED"
+"""Set for a script that runs again although its run is finished."""
 
 _CONFIG = "ADPSGD_CONFIG"
 _TRAINER_FD = "ADPSGD_TRAINER_FD"
@@ -235,6 +239,11 @@ def trainer_socket(environ: Mapping[str, str] | None = None) -> Path | None:
 def auto_options(environ: Mapping[str, str] | None = None) -> AutoOptions:
     """Return the options with which the node has started this script under `--auto`; else the defaults."""
     return AutoOptions.decode((os.environ if environ is None else environ).get(AUTO_VARIABLE, ""))
+
+
+def is_repeated() -> bool:
+    """Return whether the node has started this script only for its code after the loop, as the run is finished."""
+    return REPEATED_VARIABLE in os.environ
 
 
 def is_launched(environ: Mapping[str, str] | None = None) -> bool:

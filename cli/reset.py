@@ -111,17 +111,29 @@ def reset_folders(folders: Sequence[RunFolder]) -> Iterator[tuple[RunFolder, Pat
             ) from None
 
 
-def start_fresh(nodes: Sequence[NodeConfig]) -> None:
-    """Reset the run in the folders of the nodes that are about to start; ask first if the run is unfinished."""
-    run = nodes[0].run
+def folders_of(nodes: Sequence[NodeConfig]) -> list[RunFolder]:
+    """Return what the nodes that are about to start have stored of their run."""
     found = (read_folder(node.folder.absolute(), lambda _: None, node.checkpoint.checkpoints) for node in nodes)
-    folders = [folder for folder in found if folder is not None and folder.record.run_id == run]
+    return [folder for folder in found if folder is not None and folder.record.run_id == nodes[0].run]
+
+
+def joins_others(nodes: Sequence[NodeConfig]) -> bool:
+    """Return whether the machine of these nodes joins other machines."""
+    return len(nodes[0].network.seeds) > (len(nodes) > 1)  # the node of the first GPU has that of the second as a seed
+
+
+def start_fresh(nodes: Sequence[NodeConfig], *, confirmed: bool = False) -> None:
+    """Reset the run in the folders of the nodes that are about to start.
+
+    If the run is unfinished, ask first, unless the user has `confirmed` the reset.
+    """
+    run, folders = nodes[0].run, folders_of(nodes)
     if not folders:
         _mark_as_reset(nodes)
         return
     check_stopped(folders, nodes[0].network)
     samples = max(folder.samples for folder in folders)
-    if samples and not any(folder.is_finished for folder in folders):
+    if samples and not confirmed and not any(folder.is_finished for folder in folders):
         question = f"The run {run!r} is unfinished, at {samples} samples. Move its files aside and start again? [y/N] "
         print(question, end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
@@ -138,7 +150,7 @@ def _mark_as_reset(nodes: Sequence[NodeConfig]) -> None:
 
     A machine that joins others stores none: it cannot check that their run has stopped.
     """
-    if len(nodes[0].network.seeds) > (len(nodes) > 1):  # the node of the first GPU has that of the second as a seed
+    if joins_others(nodes):
         return
     for node in nodes:
         with contextlib.suppress(OSError):  # the node reports a folder that it cannot write to

@@ -31,7 +31,9 @@ from adpsgd_node.auto import batch_reader, children
 from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.auto.libraries import LIBRARIES
+from adpsgd_node.config import is_repeated
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.patches import Patch
 
 SEEDED = ("random", "numpy.random", "torch")
@@ -141,7 +143,7 @@ def _end(error: BaseException | None) -> None:
         children.stop_watching()
     if (plain_loop := sys.modules.get("adpsgd_node.auto.plain_loop")) is not None:
         never_trained = not plain_loop.WATCH.end(succeeded=succeeded)
-    if succeeded and never_trained:
+    if succeeded and never_trained and not is_repeated():  # its own checkpoint may leave a script nothing to train
         # Imported here, as the package `trainer` imports torch.
         from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
 
@@ -155,9 +157,11 @@ def seed_first(module: ModuleType, run: str) -> None:
     """Seed the generator of a module of `SEEDED` from the run's name. The module has just been imported."""
     seed = zlib.crc32(f"{run}/{module.__name__}".encode())
     if module.__name__ == "torch":
-        module.manual_seed(_NOT_CHOSEN + seed)
+        seed += _NOT_CHOSEN
+        module.manual_seed(seed)
     else:
         module.seed(seed)
+    GIVEN[module.__name__] = seed
 
 
 def joins_itself(source: bytes) -> bool:

@@ -53,7 +53,7 @@ from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss
+from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss, noticed_pause
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
@@ -348,7 +348,7 @@ class ScriptWatch:
         if self._second is None or children.is_fork():
             return
         if self._second.is_outside(optimizer):
-            self._mark_busy("training a second model")  # so that the other nodes wait for this one at the end
+            self._mark_busy("training a second model")
             return
         self._second.stepped(optimizer)
         self._end_busy()
@@ -364,10 +364,10 @@ class ScriptWatch:
         self._mark_busy("the end of an epoch")
 
     def _mark_busy(self, what: str) -> None:
-        """Keep the script from counting as stalled until its next step. `what` says what it does meanwhile."""
+        """Note a pause that lasts until the script's next step. `what` says what it does meanwhile."""
         self._end_busy()
         if self._node is not None and not self._finished:
-            self._busy.enter_context(self._node.busy(what))
+            self._busy.enter_context(noticed_pause(self._node, what))
             self._is_busy = True
 
     def _end_busy(self) -> None:

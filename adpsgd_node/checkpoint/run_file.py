@@ -70,6 +70,9 @@ class RunRecord:
     """Absolute path of the key with which this node has last trained the run; empty if it has none, or if unknown."""
     script_target: int = 0
     """The length of the script's loop in samples, which is the target unless `state` has one; 0 if unknown."""
+    script_is_due: bool = False
+    """Whether the node has started a script that has trained, and has not ended well since. False in a record of
+    version 0.5.0 or earlier."""
 
     @property
     def target_samples(self) -> int:
@@ -118,6 +121,7 @@ def encode_run(record: RunRecord) -> bytes:
         "output": record.output,
         "key_file": record.key_file,
         "script_target": record.script_target,
+        "script_is_due": int(record.script_is_due),
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -165,6 +169,7 @@ def decode_run(data: bytes) -> RunRecord:
         output=read.text("output", MAX_PATH),
         key_file=read.text("key_file", MAX_PATH),
         script_target=read.count("script_target"),
+        script_is_due=bool(read.count("script_is_due", 1)),
     )
 
 

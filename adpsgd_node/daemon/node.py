@@ -139,6 +139,8 @@ class DaemonNode:
         """Whether the run's state is being saved, or was a moment ago."""
         self._finish_task: asyncio.Task[None] | None = None
         """Records the end of the run; None: it has not ended."""
+        self._script_end_task: asyncio.Task[None] | None = None
+        """Records that the script has ended well; None: it has not."""
         identity = NodeId(config.name, boots.next())
         self._session_context = SessionContext(
             config=config,
@@ -289,6 +291,8 @@ class DaemonNode:
 
     def announce_progress(self) -> None:
         """Tell the other nodes this node's counters."""
+        if self.training.result is not None:  # a late step is not in the run's model
+            return
         own = self.session.samples.counters()
         averager = self.session.engine.averager
         exchanges = self.session.gain_meter.activity(averager.averaged if averager else None)
@@ -325,6 +329,12 @@ class DaemonNode:
         """Record, and announce, that the run is finished."""
         samples = 0 if self.session.finish.agreed is None else self.session.finish.agreed.samples_total
         await self.run_store.finish(written_path(self.config.folder / MODEL_FILE), self.script, samples)
+
+    def script_ended_well(self) -> None:
+        """Record that the script has run to its end, so that a start on the finished run does not repeat it."""
+        if self.run_store.script_is_due:
+            self.run_store.script_ended_well(self.script)
+            self._script_end_task = self.tasks.start("save the end of the script", self.run_store.save())
 
     async def _note_run(self) -> None:
         """Save the run's state, and allow the next save only after a pause."""
@@ -538,7 +548,7 @@ class DaemonNode:
         training = self.training
         return OfferedModel(
             phase=self.phase,
-            model_buffer=training.model_buffer,
+            model_buffer=training.result or training.model_buffer,
             has_model=has_model,
             checkpoint=standing,
             trained_samples=self.run_progress().totals().samples,
@@ -573,7 +583,7 @@ class DaemonNode:
         return self.training.model_buffer
 
     def _is_stepping(self) -> bool:
-        return self.trainer_state is TrainerState.STEPPING
+        return self.trainer_state is TrainerState.STEPPING and self.training.result is None
 
     def _why_unusable(self) -> str:
         return self.training.poison or self.session.engine.refused_by_peers()
@@ -615,6 +625,6 @@ class DaemonNode:
         noting = self._finish_task
         if noting is None and self.run_store.needs_saving:
             noting = self.tasks.start("save the run's state at the end", self.run_store.save())
-        if noting is not None:
-            await asyncio.wait({noting}, timeout=min(limit_s, NOTE_LIMIT_S))
+        if saving := {task for task in (noting, self._script_end_task) if task is not None}:
+            await asyncio.wait(saving, timeout=min(limit_s, NOTE_LIMIT_S))
         await self.session.membership.leave(grace_s, limit_s, failed=self.failed)

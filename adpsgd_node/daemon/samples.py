@@ -258,6 +258,11 @@ class SampleSharing:
         """Whether the nodes have trained all samples up to the run's target, as far as this node knows."""
         return self._protocol is not None and self._limit == self._target() and self._protocol.finished
 
+    @property
+    def holds_last_samples(self) -> bool:
+        """Whether the loaders of other nodes wait for the run's last samples, which this node's script has drawn."""
+        return self._protocol is not None and self._limit is not None and self._protocol.holds_last_samples(self._limit)
+
     def trained(self) -> tuple[int, Ranges]:
         """Return the number of samples in an epoch, and the positions that the run has trained.
 

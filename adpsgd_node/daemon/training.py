@@ -53,6 +53,10 @@ class TrainerView:
         self.model_buffer: ModelBuffer | None = None
         self.earlier_model_buffer: ModelBuffer | None = None
         """The model buffer before the script added trainable parameters; `finish_growing` copies the model from it."""
+        self.result: ModelBuffer | None = None
+        """The run's result, if it is kept apart from the model of a late or repeated script; see `KeptResult`."""
+        self.is_waited_for = False
+        """Whether the run stands still, and other nodes wait for a script without which this node could finish."""
         self.has_model = False
         """Whether the model buffer holds the run's parameters."""
         self.poison = ""
@@ -84,7 +88,7 @@ class TrainerView:
         """The script's part of `SelfReport.trains`."""
         self.rates = RateHistory()
         self.code = b""
-        """What the script has imported, as in `Attach.code`."""
+        """`Attach.code`, without the files that the script writes."""
         self.script_command: tuple[str, ...] = ()
         """The arguments with which python runs the script; empty: not known."""
         self._chunk_bytes = chunk_bytes

@@ -33,7 +33,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
-from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.node import Node, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 
 __all__ = ["AdpsgdCallback"]
@@ -163,7 +163,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
         if self.node is not None and not self.node.should_stop:
-            self._evaluating.enter_context(self.node.busy("validation"))
+            self._evaluating.enter_context(noticed_pause(self.node, "validation"))
 
     def on_validation_batch_end(self, trainer: Any, pl_module: Any, *_given: Any, **_more: Any) -> None:
         if self.node is not None:

@@ -35,7 +35,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
-from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.node import Node, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
 from adpsgd_node.trainer.reporting.warning import warn
@@ -192,7 +192,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self._early_stop.evaluating = True
         if self.node is not None and not self.node.should_stop:
             self._evaluating.close()
-            self._evaluating.enter_context(self.node.busy("evaluation"))
+            self._evaluating.enter_context(noticed_pause(self.node, "evaluation"))
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **given: Any) -> None:
         """Note the end of an evaluation. With `load_best_model_at_end`, save the model if it is this node's best."""

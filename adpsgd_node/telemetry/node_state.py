@@ -40,6 +40,8 @@ class Problem(enum.StrEnum):
     """The node's certificate has expired, or will soon."""
     SLOWED = "slowed"
     """Exchanges slow down steps at least about twice as much as `--max-slowdown` allows."""
+    VALIDATES = "validates"
+    """The script spends its time between steps, as with validations, and trains next to nothing of the run."""
     APART = "apart"
     """The nodes' models stay far apart although they are averaged."""
     DIFFERS = "differs"

@@ -21,6 +21,7 @@ from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
+from adpsgd_node.system.given_seeds import unseeded
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
@@ -228,6 +229,7 @@ def attach(
     ranks: number of processes that train in step as this node, each on a device like that of this process.
     """
     optimizer = first_scalable(training.optimizers)
+    code, paths = imported_code()
     link.send(
         Attach(
             pid=os.getpid(),
@@ -244,7 +246,9 @@ def attach(
             adascale_given=training.adascale is not None,
             unchanged=is_unchanged(),
             settings=compared(training.optimizers),
-            code=encode_imported(imported_code()),
+            code=encode_imported(code),
+            code_paths=tuple(os.fsencode(paths[name]) for name in sorted(code.files)),
+            unseeded=unseeded(),
         )
     )
     attached = link.receive(Attached, ANSWER_LIMIT_S)
@@ -271,7 +275,8 @@ def attach(
             os.close(fd)
         raise
     _, step_event, wake_event = descriptors
-    model_buffer.header.busy = ""  # the script may have crashed inside `node.busy` before this restart
+    header = model_buffer.header
+    header.busy, header.awaited, header.usual_pause_s = "", 0, 0.0  # the script may have crashed in a pause before
     if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # leave the signal alone if the script handles it
         # At the daemon's signal, write the stack traces to stderr, even while no Python code can run.
         faulthandler.register(STACK_SIGNAL, file=_STDERR, all_threads=True)

@@ -66,7 +66,7 @@ from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_a
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.reporting.late_log import LateLog
-from adpsgd_node.trainer.reporting.script_log import ScriptLog, busy, mark_ended, plain_number
+from adpsgd_node.trainer.reporting.script_log import NoticedPauses, ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.step import AVERAGING, Step
 from adpsgd_node.trainer.training import Restored, Training
@@ -127,6 +127,7 @@ class Node:
         self._strategy = self._own_strategy(pause, world) if group is None else group
         self._run.totals = self._strategy.totals if self._strategy.acts else None
         self._script_log = LateLog(ScriptLog(self._header))
+        self._pauses = NoticedPauses(self._header)
         self._pid = os.getpid()
         self._thread = threading.get_ident()
         self._agreed: Agreed | None = None
@@ -334,6 +335,7 @@ class Node:
 
         Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
         evaluation instead of their common one. NaN and infinity never count, nor do nodes that have left the run.
+        Put the last evaluation into `busy`, or it may come after the nodes have chosen.
         Raises `ConfigError` if `fully_shard` has sharded the model.
         """
         attached, self._keeps_best = self._connection.attached, True
@@ -345,7 +347,7 @@ class Node:
             )
         score = plain_number("metric", metric) * (1 if greater_is_better else -1)
         with self.busy("saving its best model"):
-            evaluated = self._best.offer(score, self._progress().samples)
+            evaluated = None if self._header.result_is_fixed else self._best.offer(score, self._progress().samples)
         if evaluated is not None:
             self._connection.link.send(evaluated)
             # A vote at this very step stays: early stopping has seen this improvement, and found it too small.
@@ -354,7 +356,10 @@ class Node:
         return evaluated is not None
 
     def busy(self, what: str) -> AbstractContextManager[None]:
-        """Mark a pause between steps, which would otherwise look like a stall: `with node.busy("validation"):`."""
+        """Mark a pause between steps, which would otherwise look like a stall: `with node.busy("validation"):`.
+
+        At the run's end, the other nodes wait up to an hour for the end of such a block.
+        """
         return busy(self._header, what)
 
     def end_run(self, *, vote: bool = False) -> None:
@@ -610,6 +615,8 @@ class Node:
         some of the tensors, the model is written to a temporary folder instead, where that is possible.
         """
         attached, model = self._connection.attached, self._training.model
+        if agreed.written:
+            return Path(agreed.written), ""
         try:
             return self._write_model(agreed), ""
         except TrainerError as error:
@@ -800,6 +807,11 @@ def loop_of(node: Node) -> Loop:
 def final_result(node: Node) -> Result | None:
     """Return what `finish` has returned; None if the nodes have not agreed on their model."""
     return node._result
+
+
+def noticed_pause(node: Node, what: str) -> AbstractContextManager[None]:
+    """Like `Node.busy`, for a pause that the script has not announced: it may be a hang, and no node waits for it."""
+    return node._pauses.pause(what)
 
 
 def note_loss(node: Node, loss: SupportsFloat) -> None:

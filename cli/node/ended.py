@@ -10,7 +10,7 @@ from adpsgd_node.daemon.control.node_files import ExitNote, ended_nodes, log_of
 from adpsgd_node.daemon.leaving.next_step import (
     describe_files,
     files_of_run,
-    has_final_model,
+    is_done,
     next_step,
     stored_command,
 )
@@ -37,5 +37,5 @@ def what_is_left(ended: ExitNote) -> str:
     files = describe_files(folder, ended.node)
     if ended.names_command:
         return files
-    finished = has_final_model(folder) and not ended.failed
+    finished = is_done(folder) and not ended.failed
     return f"{files} {next_step(stored_command(output), finished=finished, failed=ended.failed)}"

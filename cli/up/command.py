@@ -7,6 +7,7 @@ if the script does not seem to know them.
 
 from __future__ import annotations
 
+import ast
 import gc
 import os
 import re
@@ -16,6 +17,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, NamedTuple
+from warnings import catch_warnings
 
 import typer
 
@@ -31,6 +33,8 @@ from adpsgd_node.text import shell_join
 DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
 _INTERPRETER = re.compile(r"python[\d.]*t?")
 """File names of Python itself, such as python3.13t."""
+_IN_A_SHELL_SCRIPT = "In a shell script, write `adpsgd-node up` and its options in place of `python` where it trains"
+_SHELL = re.compile(r"#![^\n]*[/ ](ba|da|z|k|c|tc|fi)?sh\b")
 
 IsModule = Annotated[bool, typer.Option("-m", help="SCRIPT is a module name, as with python -m.")]
 ConfigFile = Annotated[
@@ -244,8 +248,7 @@ def up(
         how = _Start(invite=invite, fresh=fresh, per_gpu=per_gpu, detach=detach)
         raise typer.Exit(_start_children(file, given, command, child_variables(from_token), how))
     again = again_command(node_config, from_token)
-    if fresh:
-        _start_fresh([node_config])
+    _reset_if_wanted([node_config], command, fresh=fresh)
 
     gc.disable()  # imports leave no garbage, and looking for it takes a sixth of the time
     from adpsgd_node.daemon.app import run  # late: --help must not import gRPC
@@ -274,8 +277,7 @@ def _start_children(
 
     nodes = plan_nodes(usable_gpus(), file, given) if how.per_gpu else []
     configs = [compose(NodeConfig, file, each) for each in [node.given for node in nodes] or [given]]
-    if how.fresh:
-        _start_fresh(configs)  # here, as it may ask the user
+    _reset_if_wanted(configs, command, fresh=how.fresh)  # here, as it may ask the user
     if how.detach:
         from adpsgd_cli.up.detach import run_detached
 
@@ -315,10 +317,15 @@ def with_token_or_invitation(
     return with_key(file, given, read_token(text, "--join" if join else JOIN_VARIABLE) if text else None)
 
 
-def _start_fresh(nodes: list[NodeConfig]) -> None:
+def _reset_if_wanted(nodes: list[NodeConfig], command: Sequence[str] | None, *, fresh: bool) -> None:
+    """Reset the run for `--fresh`, or if its experiment has changed and the user chooses a new run."""
     from adpsgd_cli.reset import start_fresh  # late: --help must not import numpy
+    from adpsgd_cli.up.question import wants_new_run
 
-    start_fresh(nodes)
+    if fresh:
+        start_fresh(nodes)
+    elif command is not None and TYPED_VARIABLE not in os.environ and wants_new_run(nodes, command):
+        start_fresh(nodes, confirmed=True)
 
 
 def find_script(script: str | None, arguments: Iterable[str], *, module: bool) -> tuple[str, ...]:
@@ -354,6 +361,11 @@ def _find_file(script: str) -> str:
                 f"script {shlex.quote(script)}`, remove the lines with get_ipython() from {path.with_suffix('.py')}, "
                 "and give that file instead. In a running notebook, adpsgd_node.join() starts a node by itself"
             )
+        if _is_other_language(path):
+            raise ConfigError(
+                f"{script} is not written in Python, so a node cannot run it. {_IN_A_SHELL_SCRIPT}, and type: "
+                f"{shlex.quote(os.path.join('.', path)) if os.access(path, os.X_OK) else shlex.join(['bash', script])}"
+            )
         return script
     if (command := find_command(script)) is not None:
         return command
@@ -362,9 +374,25 @@ def _find_file(script: str) -> str:
     if (program := shutil.which(script)) is not None:
         raise ConfigError(
             f"{script} ({program}) is not written in Python, so a node cannot run it: give the Python script or "
-            f"command that {script} would start"
+            f"command that {script} would start. {_IN_A_SHELL_SCRIPT}"
         )
     raise ConfigError(
         f"script {script} does not exist in {Path.cwd()}: give the path of your training script"
         + ", or the name of a command in PATH" * (path.name == script and not path.suffix)
     )
+
+
+def _is_other_language(path: Path) -> bool:
+    """Return whether a file says that it is a shell script, and Python cannot parse it.
+
+    Neither suffices: pip writes commands that a shell and Python can both run, and a script may have a syntax error.
+    """
+    source = _source(path)
+    if path.suffix == ".py" or not (path.suffix in (".sh", ".bash", ".slurm", ".sbatch") or _SHELL.match(source)):
+        return False
+    try:
+        with catch_warnings(action="ignore"):
+            ast.parse(source)
+    except (SyntaxError, ValueError):
+        return True
+    return False

@@ -86,7 +86,8 @@ class Run:
                 time.sleep(0.2)  # stands for computation
                 if node.step >= job.most_steps:
                     break
-            time.sleep(job.last_validation_s)
+            with node.busy("validation"):
+                time.sleep(job.last_validation_s)
 
 
 def play(story: Callable[[Run], Awaitable[None]]) -> None:
@@ -153,7 +154,7 @@ def test_a_script_with_fewer_epochs_than_the_run_is_told_that_it_trains_nothing_
     play(story)
 
 
-def test_nodes_wait_for_one_whose_last_validation_takes_longer_than_the_finish_timeout() -> None:
+def test_nodes_wait_for_one_that_has_said_that_it_is_busy_for_longer_than_the_finish_timeout() -> None:
     async def story(run: Run) -> None:
         log = await run.carry_out(a=Job(), b=Job(last_validation_s=15.0))
         assert "waits for nodes whose scripts are busy: b" in log

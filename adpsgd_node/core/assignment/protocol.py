@@ -231,6 +231,17 @@ class AssignmentProtocol:
             self.repeated += ((self._holdings.trained & self.assignment.repeats) - before).total
             self._pace.trained(counted, now, more=bool(self._holdings.under_way))
 
+    def holds_last_samples(self, limit: int) -> bool:
+        """Return whether another node is idle, as all samples up to `limit` are assigned, and this one has drawn some.
+
+        No node can ask for drawn samples, so the run cannot end until this node trains them or leaves.
+        """
+        holdings = self._holdings
+        if not holdings.under_way or holdings.held.total > self.batch:
+            return False
+        loads = [one.load for one in self._reservations.members() if one.node != self.node]
+        return 0 in loads and (Ranges(((0, limit),)) - self.all_trained).total <= holdings.load + sum(loads)
+
     def returned(self, positions: Ranges) -> None:
         """Mark drawn positions as unused again, because no step will use them, as when a loader starts over."""
         self._holdings.take_back(positions)

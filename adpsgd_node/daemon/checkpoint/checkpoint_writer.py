@@ -155,7 +155,7 @@ class CheckpointWriter:
                 await self._wait_until_published(model_buffer, wait.stall_s)
             began = asyncio.get_running_loop().time()
             absent = await self._take_trainer_part(draft, model_buffer, absent)
-            manifest = manifest.with_counts_at_most(*self._held_steps(model_buffer))
+            manifest = manifest.with_counts_at_most(*self._held_steps(self._context.training.result or model_buffer))
             await self._write_model(draft, model_buffer, manifest)
             await self._add_extra_files(draft)
             if any(entry.extra for entry in manifest.progress):
@@ -276,7 +276,7 @@ class CheckpointWriter:
         header, loop_time, given_s = model_buffer.header, asyncio.get_running_loop().time, 0.0
         size_bytes, seen = partial(_size_bytes, self._store.trainer_folder), None
         while (found := (header.state_taken, await in_thread(size_bytes))) != seen and loop_time() < wait.until:
-            seen, part_s = found, min(wait.stall_s + STALL_STEPS * _step_s(header), wait.until - loop_time())
+            seen, part_s = found, min(wait.stall_s + STALL_STEPS * usual_step_s(header), wait.until - loop_time())
             given_s += part_s
             wait.on_wait(loop_time() + part_s)
             if await self._context.watch.until(over, part_s):
@@ -360,7 +360,7 @@ class CheckpointWriter:
         writer = await in_thread(lambda: draft.create(MODEL_FILE))
         try:
             await in_thread(lambda: writer.write([model_header(model_buffer.layout, metadata)]))
-            for part in model_parts(model_buffer):
+            for part in model_parts(self._context.training.result or model_buffer):
                 if why := self._context.training.poison:
                     raise _unfit(why)
                 if self._context.training.model_buffer is not model_buffer:
@@ -402,7 +402,7 @@ def _unfit(why: str) -> CheckpointError:
     return CheckpointError(f"{why}, so this node's model is not saved; earlier checkpoints are kept and can be used")
 
 
-def _step_s(header: Header) -> float:
+def usual_step_s(header: Header) -> float:
     """Return the seconds of a step: the least of the last three, as one of them may include an evaluation."""
     steps = range(max(1, header.step - 2), header.step + 1)
     return min((float(header.step_seconds[step % STEP_SECONDS_ENTRIES]) for step in steps), default=0.0)

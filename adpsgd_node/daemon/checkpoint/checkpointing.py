@@ -317,7 +317,7 @@ class Checkpointing:
     def _has_news(self) -> bool:
         """Return whether the run has made progress since the last checkpoint, and its model may be saved."""
         context = self._context
-        if not context.training.has_model or context.why_unusable():
+        if not context.training.has_model or context.why_unusable() or context.training.result is not None:
             return False
         totals = context.progress().totals()
         return self._saved_totals != (totals.steps, totals.samples)

@@ -95,6 +95,15 @@ class FinalModelWriter:
         self._held_since, self._overdue = asyncio.get_running_loop().time(), False
         self._complain(path, why)
 
+    async def write_ahead(self, path: Path, agreed: Agreed) -> None:
+        """Try once to write the model for a script that is late. If that fails, `write` goes on trying."""
+        self._wanted, self._held_since, self._overdue = (path, agreed), asyncio.get_running_loop().time(), False
+        await self._try(path)
+
+    def release(self) -> None:
+        """Stop trying, as the script has written the model after all."""
+        self._wanted, self.problem = None, ""
+
     async def write(self) -> None:
         """Try to write the model until it is written, or has been held for the longest time allowed."""
         pause_s, loop_time = FIRST_PAUSE_S, asyncio.get_running_loop().time
@@ -145,14 +154,14 @@ class FinalModelWriter:
             for place in places:
                 if self._wanted is None:
                     return self._written
-                _, agreed = self._wanted
+                wanted, agreed = self._wanted
                 path, limit_s = place, self._limit_s()
                 try:
                     check_disk_answers()
                     async with asyncio.timeout(limit_s):
                         path = await in_thread(partial(path_without_overwrite, place, agreed.samples_total))
                         # Elsewhere it is a single file, which is easier to move to its place.
-                        shard_bytes = self._context.max_shard_bytes if place == self._wanted[0] else 0
+                        shard_bytes = self._context.max_shard_bytes if place == wanted else 0
                         path, missing = await self._write(path, agreed, shard_bytes)
                 except (OSError, CheckpointError) as error:
                     self._full = isinstance(error, OSError) and error.errno in FULL
@@ -194,7 +203,7 @@ class FinalModelWriter:
         The model is that of the run's best evaluation if there is one. Otherwise it is read from the model buffer,
         chunk by chunk.
         """
-        model_buffer = self._context.training.model_buffer
+        model_buffer = self._context.training.result or self._context.training.model_buffer
         if model_buffer is None:
             raise CheckpointError("the model is no longer in this node's memory")
         layout = model_buffer.layout

@@ -363,7 +363,7 @@ class TargetConfig:
     """Largest relative difference that may remain between two nodes' models at the end of the run."""
     finish_timeout_s: Seconds = 60.0
     """Seconds to wait after the run's last step while the models come no closer to each other; then each node writes
-    its own model, and reports that they differ. A node waits up to an hour for peers whose scripts are busy."""
+    its own model, and reports that they differ. A node waits up to an hour for peers that are inside `node.busy`."""
     stay: bool = False
     """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 

@@ -274,7 +274,7 @@ class ExchangePause:
             self._check(model_buffer)
             for chunk, (start, stop) in enumerate(model_buffer.layout.chunks):
                 part = values[start:stop]
-                view = model_buffer.read_view(chunk, part)
+                view = (self._context.training.result or model_buffer).read_view(chunk, part)
                 if view.ctypes.data != part.ctypes.data:
                     np.copyto(part, view)
                 await asyncio.sleep(0)  # the loop may answer pings

@@ -22,7 +22,6 @@ from adpsgd_node.daemon.finishing.final_averaging import FinalAveraging
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.daemon.problem_advice import NOT_FINITE_ADVICE, not_finite_advice
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
-from adpsgd_node.daemon.script.trainer_link import TrainerLink
 from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import DisagreementError, PoisonedError
 from adpsgd_node.ids import NodeId
@@ -39,8 +38,8 @@ FIRST_TOLD_S = 60.0
 TOLD_AGAIN_S = 1800.0
 """Interval at which it logs that again."""
 BUSY_LIMIT_S = 3600.0
-"""Longest time without progress of the run for which a node waits for peers whose scripts are busy, as with a last
-validation. A larger `finish_timeout_s` applies instead."""
+"""Longest time without progress of the run for which a node waits for peers whose scripts are busy, as inside
+`node.busy`. A larger `finish_timeout_s` applies instead."""
 
 _AUTO_ADVICE = "make sure that the script does not change frozen tensors, or changes them in the same way on all nodes"
 
@@ -62,7 +61,7 @@ class FinalConsensus:
     ) -> None:
         """end_command: returns the command that ends the run where it is."""
         self.agreed: Agreed | None = None
-        """The result as sent to the trainer; None before."""
+        """The result for the trainer; None before the models agree."""
         self._swim = swim
         self._gossip = gossip
         self._averaging = averaging
@@ -77,10 +76,8 @@ class FinalConsensus:
         self._log = EventLog("finish")
         self._once = OncePer(TOLD_AGAIN_S)
 
-    async def conclude(
-        self, link: TrainerLink, model_buffer: ModelBuffer, keep: Callable[[bool], Awaitable[str]]
-    ) -> None:
-        """Wait until the run's models agree, save a checkpoint of the result, and send the result to the trainer.
+    async def conclude(self, model_buffer: ModelBuffer, keep: Callable[[bool], Awaitable[str]]) -> Agreed:
+        """Wait until the run's models agree, save a checkpoint of the result, and return it. Raises `PoisonedError`.
 
         keep: saves it, given whether the models agree. Returns the file of the run's best model, if that is to be used
         instead, or an empty text.
@@ -94,8 +91,7 @@ class FinalConsensus:
             except DisagreementError as error:
                 unfetched = str(error)
         if poisoned := self._poison():
-            await link.failed(poisoned)
-            return
+            raise poisoned
         apart = ""
         if not self._leaving():
             apart = (
@@ -127,7 +123,7 @@ class FinalConsensus:
             apart=apart,
             best="" if apart or self._leaving() else best,
         )
-        await link.send(self.agreed)
+        return self.agreed
 
     def next_phase(self, phase: Phase) -> Phase:
         """Return SETTLING or AGREED for a node that has stopped training, by how close its neighbors' models are."""

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Coroutine
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
@@ -14,13 +15,18 @@ from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.precision import differing_values
 from adpsgd_node.core.tensor import FrozenDigests
+from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
+from adpsgd_node.daemon.hosting.agreeing import agree
+from adpsgd_node.daemon.hosting.kept_result import KeptResult
 from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
 from adpsgd_node.daemon.hosting.reference import ReferenceBatch
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import not_finite_advice
+from adpsgd_node.daemon.run.experiment import Experiment
+from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.daemon.script.identity import arguments_of, script_digest
 from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.daemon.training import tensor_groups
@@ -57,6 +63,12 @@ class TrainerHost:
 
     def __init__(self, node: DaemonNode) -> None:
         self._node = node
+        self.kept_result = KeptResult(node)
+        self.experiment = Experiment(node.config)
+        self._attached: Attach | None = None
+        """The first message of the present trainer."""
+        self._is_repeated = False
+        """Whether that trainer gets the run's result, and trains nothing."""
         self._finish_task: asyncio.Task[None] | None = None
         """Finishes the run after the trainer's last step."""
         self._watch_task: asyncio.Task[None] | None = None
@@ -107,13 +119,13 @@ class TrainerHost:
         self._gain_choice = GainChoice(attach, node.config, node.run, node.training)
         self._reference = ReferenceBatch(node.run, adaptive=attach.adaptive)
         frozen = self._earlier_frozen_files(model_buffer, resumed)
-        if model_buffer is not before and node.training.earlier_model_buffer is None:
+        if model_buffer is not before and node.training.earlier_model_buffer is None and node.training.result is None:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
         model_buffer.header.command = Command.RUN
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.mostly_embeddings = attach.mostly_embeddings
         node.run.measure(attach.dataset_size)
-        node.training.code = attach.code
+        self._attached, self._is_repeated = attach, self.kept_result.serves(model_buffer)
         node.training.script_command = node.training.script_command or tuple(arguments_of(attach.pid))
         node.script = node.script or script_digest(arguments_of(attach.pid))
         node.early_end.withdraw()  # the script may have asked to end the run before it was restarted
@@ -136,7 +148,8 @@ class TrainerHost:
             resumed=resumed,
             output=str(node.config.folder.absolute()),
             state_folder=str(node.checkpointing.trainer_folder.absolute()),
-            algorithm=choice(node.config.algorithm),
+            # The steps of other algorithms would wait for nodes that have ended.
+            algorithm=choice(AlgorithmName.AD_PSGD if self._is_repeated else node.config.algorithm),
             slow_factor=slow_factor,
             emulate_step_s=emulate_step_s,
             host=split_address(node.session.membership.swim.self_member.address)[0],
@@ -191,6 +204,9 @@ class TrainerHost:
             return None
         model_buffer = node.training.model_buffer
         assert model_buffer is not None
+        if self._is_repeated or self.kept_result.serves(model_buffer):
+            return await self._repeat(model_buffer)
+        await self.kept_result.give_back(model_buffer)
         if node.training.earlier_model_buffer is not None:
             return await self._continue_with_larger_model(model_buffer)
         if node.training.has_model and node.session.algorithm.cannot_return:
@@ -212,6 +228,7 @@ class TrainerHost:
             return go
         # known only now: the script has told the length of an epoch, or nobody checked before
         if node.run_store.is_finished:
+            await in_thread(partial(self.experiment.warn_if_edited, node.training.script_command))
             node.fail(node.run_store.finished_error(node.script))
             return None
         node.enter(Phase.INITIALIZING)
@@ -219,8 +236,7 @@ class TrainerHost:
             origin = await node.session.adopter.find_initial_parameters(model_buffer)
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
-            node.script_end_error = error  # the script raises this error too, with a traceback that shows its join()
-            self._rejection = node.tasks.start("end with the script", self._end_within(SCRIPT_END_S, error))
+            self._reject(error)
             raise
         except AdpsgdError as error:
             node.fail(error)
@@ -253,6 +269,43 @@ class TrainerHost:
         restore = await self._trainer_part(model_buffer)
         go = Go(adopted=origin != Origin(), donor=donor, restore=restore, frozen=frozen)
         return await self._wait_for_nodes(go, model_buffer)
+
+    async def _repeat(self, model_buffer: ModelBuffer) -> Go | None:
+        """Give the run's result to a script that has not ended well, so that it can run its code after the loop."""
+        node = self._node
+        adopted = not node.training.has_model
+        try:
+            await self.kept_result.repeat(model_buffer)
+        except SchemaMismatchError as error:
+            self._reject(error)
+            raise
+        except AdpsgdError as error:
+            node.fail(error)
+            return None
+        self._log.notice(
+            "the run is finished, but this node's script had not run to its end, so the script runs again with the "
+            "run's model, and trains nothing"
+        )
+        return await self._with_run(Go(adopted=adopted, restore=await self._trainer_part(model_buffer)), model_buffer)
+
+    def _reject(self, error: SchemaMismatchError) -> None:
+        """End this node after its script, which raises the error too, with a traceback that shows its `join`."""
+        self._node.script_end_error = error
+        self._rejection = self._node.tasks.start("end with the script", self._end_within(SCRIPT_END_S, error))
+
+    async def _with_run(self, go: Go, model_buffer: ModelBuffer) -> Go:
+        """Record the script's experiment, and show the script what holds for the whole run."""
+        node, training = self._node, self._node.training
+        node.session.samples.seed.begin(model_buffer.header.assigned)
+        if self._attached is not None and self._attached.code:
+            joined = partial(self.experiment.joined, self._attached, training.script_command)
+            training.code, edits = await in_thread(
+                partial(joined, trained=node.run_store.samples, finished=training.result is not None)
+            )
+            go = replace(go, edits=edits)
+        if self._reference is not None:
+            self._reference.show(model_buffer.header)
+        return replace(go, keeps_own=node.run.keeps_own, follows_counters=node.run.state.follows_counters)
 
     async def _announce(self, origin: Origin) -> None:
         """Inform the peer that sent the model that this node has begun to train: the two then divide the samples."""
@@ -305,13 +358,9 @@ class TrainerHost:
         """
         node, link = self._node, self._node.link
         assert link is not None, "only an attached trainer is prepared"
-        node.session.samples.seed.begin(model_buffer.header.assigned)
+        go = await self._with_run(go, model_buffer)
         await node.session.best_models.open()
         try:
-            go = replace(go, keeps_own=node.run.keeps_own)  # whether each node keeps its own buffers
-            go = replace(go, follows_counters=node.run.state.follows_counters)
-            if self._reference is not None:
-                self._reference.show(model_buffer.header)
             go = await node.session.algorithm.wait_for_nodes(go, model_buffer, link.port)
         except AdpsgdError as error:
             node.fail(error)
@@ -340,6 +389,8 @@ class TrainerHost:
     def _resume(self) -> None:
         """Continue to train with the model that this node holds, after the script has restarted or changed it."""
         node = self._node
+        if node.training.result is not None:  # the run has ended while the script was joining
+            return
         if node.run_store.ended_early:
             node.run_store.reopen()
         node.enter(Phase.TRAINING)
@@ -353,6 +404,11 @@ class TrainerHost:
         """Process the steps that the trainer has made since the last call, and start what follows from them."""
         node = self._node
         self._process_slots()
+        if node.training.result is not None:  # no step counts any more
+            self._read_length(stepped=False)
+            node.refresh()
+            node.watch.notify()
+            return
         if node.session.renewal.held:
             node.session.engine.break_off()
         loop_time = asyncio.get_running_loop().time()
@@ -442,13 +498,26 @@ class TrainerHost:
 
     async def _finish(self, link: TrainerLink) -> None:
         """Wait until the models of all nodes agree, and let the script write the result."""
+        node, model_buffer = self._node, self._node.training.model_buffer
+        assert model_buffer is not None, "only an attached trainer finishes"
+        try:
+            agreed = await (self._agree if node.training.result is None else self.kept_result.hand_over)(model_buffer)
+        except PoisonedError as error:
+            await link.failed(error)
+            return
+        if agreed is not None:
+            await link.send(agreed)
+            await self._wait_until_saved(agreed, model_buffer)
+
+    async def _agree(self, model_buffer: ModelBuffer) -> Agreed | None:
+        """Check the model of a script that has made its last step, and agree on the result. None: it is not finite."""
         node = self._node
         await node.end_poisoning_if_finite()  # the script may have loaded sound weights just before its end
         if not await node.training.is_finite():
             node.poison(NOT_FINITE)
         if node.training.poison:
             self._end_script_with_error()
-            return
+            return None
         self._stop_watching()
         await node.session.renewal.before_end(lambda: node.target_reached)
         self._log.info(
@@ -456,30 +525,13 @@ class TrainerHost:
             "of all nodes agree",
             step=node.training.progress()[0],
         )
-        node.enter(Phase.SETTLING)
-        model_buffer = node.training.model_buffer
-        assert model_buffer is not None, "only an attached trainer finishes"
-
-        async def keep(agreed: bool) -> str:
-            """Write a checkpoint; return the file of the run's best model if that is the result, else an empty text."""
-            best = await node.session.best_models.choose() if agreed else None
-            node.run_store.decide_end(data_trained=node.session.samples.all_trained)
-            if node.run_store.ended_early:  # the run continues from this checkpoint's position in the data
-                await node.session.samples.collect()
-            await node.checkpointing.keep_finished(early=node.run_store.ended_early)
-            return (
-                "" if best is None else await node.session.best_models.fetch(best, model_buffer, node.training.frozen)
-            )
-
-        await node.session.finish.conclude(link, model_buffer, keep)
-        if node.session.finish.agreed is not None:
-            await self._wait_until_saved(node.session.finish.agreed, model_buffer)
+        return await agree(node, model_buffer)
 
     def _end_run(self, asked: EndRun) -> None:
         """Handle that the script asks to end the run for all nodes, or withdraws that."""
         if asked.withdrawn:
             self._node.early_end.withdraw()
-        else:
+        elif self._node.training.result is None:
             self._node.early_end.ask(vote=asked.vote)
 
     def _evaluated(self, evaluated: Evaluated) -> None:
@@ -514,6 +566,7 @@ class TrainerHost:
             self._write_unsaved_model(saved.path, saved.failure)
             return
         self._log.info("the script has written the run's final model", path=saved.path)
+        self._node.checkpointing.final_model_writer.release()
         self._conclude(saved.path)
 
     def _write_unsaved_model(self, path: str, failure: str) -> None:

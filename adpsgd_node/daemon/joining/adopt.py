@@ -220,6 +220,8 @@ class _Search:
                 assert checkpoint is not None, "only a node with a checkpoint can begin from one"
                 if self._loaded is checkpoint:
                     self._warn_of_other_model(own)
+                    if own.missing and not members and self._adopter.finish() is None:
+                        self._warn_of_absent(own.missing)
                     return Origin(checkpoint=checkpoint)
                 # Ask once more after reading it: that took time, and another node may have begun the run meanwhile.
                 self._model_buffer.live[:] = self._own_values  # for frozen parameters that the checkpoint lacks
@@ -325,6 +327,14 @@ class _Search:
         self._log.warning(
             f"this node starts from its own checkpoint, although other nodes have the run's model: {'; '.join(reasons)}"
             ". The next exchanges average both models, which may lose part of the training"
+        )
+
+    def _warn_of_absent(self, missing: Sequence[str]) -> None:
+        """Warn that this node trains on alone. Nodes end with their run, so finished ones look like stopped ones."""
+        self._log.warning(
+            f"none of the run's other nodes answers ({join_names(sorted(missing))}), so this node continues alone from "
+            "its own checkpoint. They may have finished the run meanwhile: if `adpsgd-node runs` says so on their "
+            "machines, the final model is there, and you can stop this node. Otherwise start them again"
         )
 
     def _model_missing_error(self, members: Sequence[Member]) -> ModelMissingError:

@@ -174,7 +174,8 @@ class Drain:
             await self._stage(
                 self._plan.exchange_s, self._exchange, "no other node has this node's last training steps"
             )
-        if self._node.training.has_model and not self._node.training.poison:
+        is_kept = self._phase_before is Phase.FINISHED and self._node.training.result is not None
+        if self._node.training.has_model and not (self._node.training.poison or is_kept):
             await self._stage(self._plan.checkpoint_s, self._checkpoint, "no checkpoint was written")
         tidy_s = self._left_s(self._plan.tidy_s)
         await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)

@@ -44,7 +44,7 @@ async def load_finished_model(node: DaemonNode, engine: ExchangeIO) -> None:
     If that fails, this node logs why, and serves only its status.
     """
     checkpoint = node.checkpointing.restorer.newest(None)
-    if checkpoint is None:
+    if checkpoint is None or node.training.has_model:
         return
     try:
         specs = await in_thread(partial(checkpoint.decode_extra, SPEC_FILE, MAX_SPEC_BYTES, decode_specs))

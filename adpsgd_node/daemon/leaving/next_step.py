@@ -53,7 +53,9 @@ def describe_files(folder: RunFolder | None, node: str) -> str:
     if folder is not None and folder.model is not None and folder.model.run_progress.samples >= folder.samples:
         state = "is finished" if folder.is_finished else "is not finished, and stays open"
         model = f"its model, trained on {folder.samples} samples, is {folder.model.path}"
-        return f"The run {state}: {model}. {how_to_load(folder.model.path)}."
+        is_due = folder.is_finished and folder.record.script_is_due
+        due = " The script has not run to its end, so the same command runs it again with that model." * is_due
+        return f"The run {state}: {model}. {how_to_load(folder.model.path)}.{due}"
     if folder is None or folder.checkpoint is None:
         return "This node has no checkpoint of the run."
     export = f"adpsgd-node export {node}" + f" --run {folder.record.run_id}" * (folder.record.run_id != "default")
@@ -81,9 +83,9 @@ def next_step(command: str, *, finished: bool, failed: bool) -> str:
     return f"After you have fixed the cause, {do}" if failed else f"To continue the run, {do}"
 
 
-def has_final_model(folder: RunFolder | None) -> bool:
-    """Return whether a folder has the model of a run that is finished."""
-    return folder is not None and folder.model is not None and folder.is_finished
+def is_done(folder: RunFolder | None) -> bool:
+    """Return whether a folder has the model of a run that is finished, and its script has ended well."""
+    return folder is not None and folder.model is not None and folder.is_finished and not folder.record.script_is_due
 
 
 def _progress(folder: RunFolder) -> str:

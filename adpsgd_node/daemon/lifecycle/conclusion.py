@@ -49,7 +49,8 @@ class Conclusion:
         """Return whether this start of the node has ended with the run's model, at the target or before it."""
         if self._node.run_store.ended_early:
             return self._node.wrote_model
-        return self._runner.already_finished is None and self._node.run_store.is_finished
+        store, has_joined = self._node.run_store, self._node.session.finish.agreed is not None
+        return has_joined and store.is_finished and not store.script_is_due
 
     async def run(self) -> int:
         """Complete the run after its end, or leave it. Returns the exit code. Raises what ended this node."""
@@ -66,7 +67,13 @@ class Conclusion:
         if self._runner.already_finished is not None:
             return await self._keep_finished(self._runner.already_finished)
         if ended is not None and not ended.attached:
-            return self._end_unjoined(ended)
+            if not (ended.succeeded and node.run_store.is_finished):
+                return self._end_unjoined(ended)
+            self._log.warning(
+                "the script has run to its end without entering its training loop, so it has not got the run's model, "
+                "and has used its own weights, such as those of its own checkpoint"
+            )
+            return await self._keep_finished(node.run_store.finished_error(node.script))
         if node.dropped_model_reason:
             raise poisoned_error(node.dropped_model_reason, node.training.diverged_gain)
         trained = node.training.has_model if ended is None else ended.succeeded

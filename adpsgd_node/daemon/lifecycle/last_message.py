@@ -8,7 +8,7 @@ from functools import partial
 from adpsgd_node.checkpoint.run_folder import RunFolder
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.control.node_files import ExitNote
-from adpsgd_node.daemon.leaving.next_step import describe_files, files_of_run, has_final_model, next_step
+from adpsgd_node.daemon.leaving.next_step import describe_files, files_of_run, is_done, next_step
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.telemetry.log import EventLog
 
@@ -39,7 +39,7 @@ def log_next_step(log: EventLog, end: ExitNote, again: str, folder: RunFolder | 
     """Log what to type next. again: the command that starts the node again. with_files: first describe `folder`."""
     sentences = [describe_files(folder, end.node)] if with_files else []
     if not end.names_command:
-        finished = has_final_model(folder) and not end.failed
+        finished = is_done(folder) and not end.failed
         sentences.append(next_step(again, finished=finished, failed=end.failed))
     if text := " ".join(sentences):
         log.notice(text[0].lower() + text[1:])

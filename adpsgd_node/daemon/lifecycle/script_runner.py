@@ -12,14 +12,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from adpsgd_node.config import AUTO_VARIABLE, child_environment, join_text
+from adpsgd_node.config import AUTO_VARIABLE, REPEATED_VARIABLE, child_environment, join_text
+from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
 from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.run.next_commands import PREFIX_VARIABLE
-from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.script.identity import script_digest
 from adpsgd_node.daemon.script.process_tree import handles_signal
 from adpsgd_node.daemon.script.script import Script, with_hash_seed
@@ -71,6 +72,8 @@ class ScriptRunner:
         self._trainer_host = TrainerHost(node)
         self.supervisor: Supervisor | None = None
         """None: this daemon has not started a script."""
+        self._environment: dict[str, str] = {}
+        """The environment in which the supervisor starts the script, also at later starts."""
         self._link_task: asyncio.Task[None] | None = None
         """Serves the control socket of the script that the supervisor started last."""
         self.exit: Exited | None = None
@@ -87,6 +90,11 @@ class ScriptRunner:
     def serve_starter(self, starter: socket.socket) -> None:
         """Serve the trainer that has started this daemon."""
         self._tasks.start("trainer link", self._serve_trainer(starter))
+        self._watch_for_late_script()
+
+    def _watch_for_late_script(self) -> None:
+        detector = self._monitoring.hang_detector
+        self._tasks.start("late script", self._trainer_host.kept_result.watch(lambda: detector.stalled))
 
     def supervise(self, command: tuple[str, ...], output: NamedSink, *, for_people: bool) -> None:
         """Start the script under a supervisor.
@@ -101,21 +109,23 @@ class ScriptRunner:
             environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
         environment.pop(PREFIX_VARIABLE, None)
         typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]
+        self._environment = with_hash_seed(environment, self._config.run)
         self.supervisor = Supervisor(
             script,
             output,
             self._on_script,
-            environment=with_hash_seed(environment, self._config.run),
+            environment=self._environment,
             config=SupervisorConfig(
                 terminal=True, max_restarts=self._config.max_restarts, auto=self._config.trainer.auto
             ),
             warnings=WarningLog(partial(command_with, typed=typed, config=self._config, by_token=bool(join_text()))),
         )
         self._tasks.start("supervise", self._run_script(self.supervisor))
+        self._watch_for_late_script()
 
     async def _run_script(self, supervisor: Supervisor) -> None:
-        """Run the script to its final end, unless its run is finished already."""
-        if await confirm_finished_with_peers(self._node):
+        """Run the script to its final end, unless this node's work is done already."""
+        if not await self._has_work():
             self.already_finished = self._node.run_store.finished_error(self._node.script)
             self.is_over = True
             self._node.watch.notify()
@@ -129,12 +139,33 @@ class ScriptRunner:
         self.is_over = True
         self._node.watch.notify()
 
+    async def _has_work(self) -> bool:
+        """Return whether the run has more to train, or the same command has not ended well after the training."""
+        node, store, experiment = self._node, self._node.run_store, self._trainer_host.experiment
+        store.supervises, command = True, node.training.script_command
+        if store.script_is_due:
+            changes = await in_thread(partial(experiment.changes, command))
+            store.repeats_script = store.record.script in ("", node.script) if changes is None else not changes.command
+        if not await confirm_finished_with_peers(node):
+            return True
+        if not store.repeats_script:
+            await in_thread(partial(experiment.warn_if_edited, command))
+            return False
+        self._environment[REPEATED_VARIABLE] = "1"
+        if node.phase is Phase.JOINING:  # the script needs no other node
+            node.enter(Phase.IDLE)
+        return True
+
     def _on_script(self, event: SupervisorEvent) -> None:
         """Log and record a start or end of the script, and serve the control socket of a new one."""
         if isinstance(event, Exited) and self._node.script_end_error is not None and self.supervisor is not None:
             self.supervisor.disable_restarts()  # a restarted script would end in the same way
         if isinstance(event, Exited):  # also for a script that has never attached
             self._metrics.trainer_exited()
+            if event.succeeded and not self._must_end():  # a script that is told to stop may exit with 0, too
+                self._node.script_ended_well()
+            elif self._node.phase is Phase.FINISHED and not self._node.run_store.ended_early:
+                self._environment[REPEATED_VARIABLE] = "1"
         self._monitoring.report.evidence_collector.script_changed(event, asyncio.get_running_loop().time())
         match event:
             case Started(pid, link, attempt):

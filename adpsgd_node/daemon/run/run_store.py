@@ -103,6 +103,10 @@ class RunStore:
         """Revision of the target if the run was finished already when this node began to train; otherwise None."""
         self.ended_early = False
         """Whether the scripts have ended before the run's target, so that the run stays open. `decide_end` sets it."""
+        self.supervises = False
+        """Whether this node starts its script, and so learns how the script ends."""
+        self.repeats_script = False
+        """Whether that script is to run even if the run is finished, as its previous start has not ended well."""
         self.samples_before_target = 0
         """The run's samples before this node both trained and knew of a target. Its script could not stop sooner."""
         self._warn_no_target_at: float | None = None
@@ -351,6 +355,15 @@ class RunStore:
         totals, nodes = progress.totals(), len({entry.node.name for entry in progress.of_nodes()})
         return SLACK_STEPS * nodes * totals.samples / (totals.steps or 1)
 
+    @property
+    def is_about_at_target(self) -> bool:
+        """Whether the run has a target, and would count as finished if its scripts ended here."""
+        return bool(self._run.target_samples) and not self._falls_short()
+
+    def _falls_short(self) -> bool:
+        run = self._run
+        return falls_short(self.toward_target + self.slack_samples, run.target_samples, run.state.dataset_size)
+
     def as_option(self, samples: int, *, round_up: bool = False) -> tuple[str, str]:
         """Return the flag and value that ask for a target of `samples`: in epochs if this node's options use epochs."""
         size = self._run.state.dataset_size
@@ -379,6 +392,16 @@ class RunStore:
         # A node whose model file is missing does not count as finished, so it writes the file again.
         written = _holds(self._context.output / MODEL_FILE, self._record.model_samples)
         return written and not self._run.has_more_to_train
+
+    @property
+    def script_is_due(self) -> bool:
+        """See `RunRecord.script_is_due`."""
+        return self._record.script_is_due
+
+    def script_ended_well(self, script: str) -> None:
+        """Record that the script with this digest has run to its end. It may be a mended one."""
+        finisher = script if self._record.script and not self._trains else self._record.script
+        self._record = replace(self._record, script_is_due=False, script=finisher)
 
     @property
     def outdated(self) -> bool:
@@ -428,6 +451,7 @@ class RunStore:
         """
         key_file = self._context.key_file
         self._record = replace(self._record, key_file="" if key_file is None else str(key_file.absolute()))
+        self._record = replace(self._record, script_is_due=self.supervises)
         self._run.begin()
         self._run.is_founder = origin == Origin()
         if origin.donor is None:
@@ -639,8 +663,7 @@ class RunStore:
         the scripts have counted fewer samples.
         """
         state = self._run.state
-        samples = self.toward_target + self.slack_samples
-        short = falls_short(samples, self._run.target_samples, state.dataset_size) and not data_trained
+        short = self._falls_short() and not data_trained
         self.ended_early = short and state.target.revision != self._closed_revision
         self._record = replace(self._record, open_revision=state.target.revision if self.ended_early else None)
 

@@ -53,7 +53,8 @@ class HangDetector:
         if header is None or self._monitor is None:
             return
         waits_for_others = header.waiting or (steps_wait and self._node.training.waiting_step)
-        self._monitor.update(now, header.step, excused=bool(header.busy or waits_for_others))
+        self._monitor.update(now, header.step, excused=bool(header.awaited or waits_for_others))
+        self._monitor.update_pause(now, header.pauses, header.usual_pause_s if header.busy else None)
         self._set_stalled(now, stalled=self._monitor.stalled(now))
 
     def relative_speed(self, now: float) -> float:
@@ -67,15 +68,16 @@ class HangDetector:
         return self._monitor.step_age_s(now)
 
     def busy(self, now: float) -> str:
-        """Return what the script does instead of steps, as it passed to `node.busy`; empty: it makes steps.
+        """Return what the script does instead of steps; empty: it makes steps.
 
-        Once the run has reached its target, the other nodes wait only for a busy script. So a pause of the usual length
-        counts then, too: it is probably the validation at the end of an epoch.
+        At the run's end, the other nodes wait only for a busy script. So a pause of the usual length counts then, too,
+        and so does any pause after which this node would finish without its script (`KeptResult`).
         """
         if (header := self._stepping_header()) is None:
             return ""
         usual = self._monitor is not None and self._monitor.pauses_as_usual(now)
-        return header.busy or (AFTER_LAST_STEP if usual and self._node.target_reached else "")
+        is_late = self._node.training.is_waited_for or (usual and self._node.target_reached)
+        return header.busy or (AFTER_LAST_STEP if is_late else "")
 
     def _stepping_header(self) -> Header | None:
         """Return the model buffer's header while a script should be making steps, else None."""
@@ -99,8 +101,9 @@ class HangDetector:
                 else 'put this work into `with node.busy("validation"):`'
             )
             self._log.warning(
-                f"the script hangs: it has made no training step for {monitor.silent_s(now):.0f} s; {self.hang}. If "
-                f"it only does other work, such as validation, {advice}",
+                f"the script hangs on {self._node.config.name}: it has made no training step for "
+                f"{monitor.silent_s(now):.0f} s; {self.hang}. If it only does other work, such as an unusually long "
+                f"validation, {advice}",
                 pid=link.pid,
                 silent_s=round(monitor.silent_s(now)),
                 expected_s=round(monitor.patience_s),
@@ -121,6 +124,10 @@ class StepMonitorConfig:
     """Limit as a multiple of the longest pause so far, such as a validation at the end of an epoch."""
     max_pause_s: float = 1800.0
     """A longer pause counts as one of this length, as it may have been a hang that somebody ended."""
+    validations: float = 10.0
+    """Limit in a pause that the trainer has noticed, as a multiple of the longest earlier one of its kind."""
+    first_validation_s: float = 3600.0
+    """Limit in the first pause of its kind."""
     warm_up_s: float = 900.0
     """Limit before step `warm_up_steps`, as the first steps may compile the model."""
     warm_up_steps: int = 3
@@ -139,19 +146,33 @@ class StepMonitor:
         self._updated_at = self._silent_since = self._stepped_at = now
         self._step_s = 0.0  # usual time between two steps; 0: not known yet
         self._longest_pause_s = 0.0
+        self._pauses = 0
+        self._pause_limit_s = 0.0  # 0: the trainer has noticed no pause
 
     def update(self, now: float, step: int, *, excused: bool = False) -> None:
         """Record the number of the latest step. excused: the script has a good reason to make none at present."""
         # Time in which this process itself was paused does not count as the script's silence.
         paused_s = max(0.0, now - self._updated_at - self._config.max_gap_s)
-        self._updated_at = now
+        updated_before, self._updated_at = self._updated_at, now
         self._silent_since += paused_s
         self._stepped_at += paused_s
         if step > self._step:
+            if self._pause_limit_s:  # a validation says nothing about the pace of steps
+                self._silent_since = max(self._silent_since, updated_before)
             self._update_pace(now - self._silent_since, step - self._step)
             self._step, self._stepped_at, self._silent_since = step, now, now
         elif excused:
             self._silent_since = now
+
+    def update_pause(self, now: float, count: int, usual_s: float | None) -> None:
+        """Record the pauses that the trainer has noticed, such as validations. Call this after `update`.
+
+        count: how many have begun. usual_s: the usual length of the present one; 0: unknown; None: there is none.
+        """
+        if count != self._pauses or (usual_s is None and self._pause_limit_s):
+            self._pauses, self._silent_since = count, now
+        config = self._config
+        self._pause_limit_s = 0.0 if usual_s is None else config.validations * usual_s or config.first_validation_s
 
     def silent_s(self, now: float) -> float:
         """Return the seconds since the last step or excuse."""
@@ -166,8 +187,8 @@ class StepMonitor:
         """How long the script may be silent, in seconds."""
         config = self._config
         if self._steps < config.warm_up_steps:
-            return config.warm_up_s
-        return max(config.least_s, self._usual_silence_s)
+            return max(config.warm_up_s, self._pause_limit_s)
+        return max(config.least_s, self._usual_silence_s, self._pause_limit_s)
 
     @property
     def _usual_silence_s(self) -> float:

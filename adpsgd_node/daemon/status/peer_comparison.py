@@ -171,7 +171,7 @@ class PeerComparison:
         """Return the problem of a loss that stays far above those of the peers; empty if there is none."""
         node, others = self._node, self._peer_losses
         if renewal.left_out:
-            return self.problems[Problem.LOSS]
+            return self.problems.get(Problem.LOSS, "")
         if (model_buffer := node.training.model_buffer) is None or node.phase is not Phase.TRAINING:
             return ""
         if (header := model_buffer.header).step != self._step:

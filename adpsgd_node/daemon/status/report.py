@@ -15,6 +15,7 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.supervise import Exited, Started, SupervisorEvent
 from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
 from adpsgd_node.daemon.status.hang_detector import HangDetector
+from adpsgd_node.daemon.status.idle_scripts import IdleScripts
 from adpsgd_node.daemon.status.peer_comparison import PeerComparison
 from adpsgd_node.daemon.status.problem import NOT_TRAINING, findings, problems
 from adpsgd_node.daemon.status.progress_log import Reading
@@ -130,6 +131,7 @@ class StatusReporter:
         self._insecure = insecure
         self._started = started
         self.comparison = PeerComparison(node)
+        self.idle_scripts = IdleScripts(node)
         self._history = RunHistory(node.encounters, hang_detector)
         self._due = 0.0
         """Loop time at which the members are examined next."""
@@ -143,6 +145,7 @@ class StatusReporter:
         membership, swim = session.membership, session.membership.swim
         self.exchanges.update(now, session.gossip, swim, averages=session.algorithm.averages)
         self.speed_up.update(now)
+        self.idle_scripts.update(now)
         if now >= self._sent[-1][0] + SENT_EVERY_S:
             self._sent.append((now, self._node.upload_limit.sent_bytes))
         if now < self._due:
@@ -150,6 +153,7 @@ class StatusReporter:
             return
         self._due = now + len(swim.live()) / MEMBERS_PER_S
         self.comparison.read_reports(now, membership)
+        self.idle_scripts.read_reports(now)
         self.comparison.update(now, session.renewal)
         own = self._self_report(now)
         membership.post(Reported(own))
@@ -291,7 +295,11 @@ class StatusReporter:
                 self._credentials,
                 facts,
                 uptime_s=now - self._started,
-                found={Problem.TOPOLOGY: session.gossip.problem, **self.comparison.problems},
+                found={
+                    Problem.TOPOLOGY: session.gossip.problem,
+                    Problem.VALIDATES: self.idle_scripts.problem,
+                    **self.comparison.problems,
+                },
             )
         )
 

@@ -18,10 +18,11 @@ from adpsgd_node.core.project_code import (
 from adpsgd_node.system.source_files import is_command, is_installed, source_digests
 
 
-def imported_code() -> ProjectCode:
+def imported_code() -> tuple[ProjectCode, dict[str, str]]:
     """Return digests of the script and of its modules outside environments, and the versions of its main packages.
 
-    A file is named after its module, so that the name is the same wherever the project lies on a machine.
+    A file is named after its module, so that the name is the same wherever the project lies on a machine. The
+    second result has the absolute path of each name.
     """
     files = {module: _attribute(each, "__file__") for module, each in sys.modules.copy().items()}
     main = files.get("__main__", "")
@@ -42,11 +43,12 @@ def imported_code() -> ProjectCode:
         paths[script] = main
     digests = source_digests(((name, Path(paths[name])) for name in (script, *names) if is_valid_path(name)), MAX_FILES)
     versions = {name: _version(name) for name in (*MAIN_PACKAGES, package) if is_valid_name(name)}
-    return ProjectCode(
+    code = ProjectCode(
         script=script if script in digests else "",
         files=digests,
         packages={name: version for name, version in versions.items() if is_valid_name(version)},
     )
+    return code, {name: os.path.abspath(paths[name]) for name in digests}
 
 
 def _attribute(module: object, name: str) -> str:

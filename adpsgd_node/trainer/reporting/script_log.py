@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import SupportsFloat
@@ -69,17 +70,46 @@ def plain_number(name: str, value: SupportsFloat) -> float:
 
 @contextmanager
 def busy(header: Header, what: str) -> Iterator[None]:
-    """Show `what` in the node's status while the block runs; the script does not count as stalled meanwhile."""
+    """Show `what` in the node's status while the block runs. The script is neither stalled nor late meanwhile."""
     process, before = os.getpid(), header.busy
+    header.awaited += 1
+    header.pauses += 1
     header.busy = what or "something else"
     try:
         yield
     finally:
         if os.getpid() == process:  # a worker process forked inside the block also reaches its end
-            header.busy = before
+            header.busy, header.awaited = before, max(0, header.awaited - 1)
+
+
+class NoticedPauses:
+    """Shows the pauses that the script has not announced, with their usual length, by which the daemon finds a hang."""
+
+    def __init__(self, header: Header) -> None:
+        self._header = header
+        self._longest_s: dict[str, float] = {}
+        self._usual_s: dict[str, float] = {}
+        """`_longest_s` as of the last step. Between two steps, a short validation may precede a long one."""
+        self._step = 0
+
+    @contextmanager
+    def pause(self, what: str) -> Iterator[None]:
+        """Show `what` in the node's status while the block runs."""
+        header = self._header
+        if header.step != self._step:
+            self._step, self._usual_s = header.step, self._longest_s.copy()
+        process, before, began = os.getpid(), header.busy, time.monotonic()
+        header.pauses += 1
+        header.usual_pause_s, header.busy = self._usual_s.get(what, 0.0), what
+        try:
+            yield
+        finally:
+            if os.getpid() == process:
+                header.busy, header.usual_pause_s = before, 0.0
+                self._longest_s[what] = max(self._longest_s.get(what, 0.0), time.monotonic() - began)
 
 
 def mark_ended(header: Header) -> None:
-    """Mark the script as busy after its last step, so that other nodes wait for its last validation."""
+    """Mark the script as busy after its last step, so that its last validation does not look like a stall."""
     if not header.busy:
         header.busy = AFTER_LAST_STEP

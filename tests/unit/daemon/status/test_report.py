@@ -94,6 +94,7 @@ FAULTS: list[tuple[Problem, Fault, str, str]] = [
     (Problem.LOSS, compared(Problem.LOSS, "its loss stays at 9"), "stays at 9", ""),
     (Problem.APART, compared(Problem.APART, "models stay 80% apart"), "80% apart", ""),
     (Problem.DIFFERS, compared(Problem.DIFFERS, "n3 with lr 0.3"), "lr 0.3", ""),
+    (Problem.VALIDATES, sets("report.idle_scripts.problem", "n0 only validates"), "only validates", ""),
 ]
 """The kind of a problem, what causes it, and words of the problem and of its remedy."""
 

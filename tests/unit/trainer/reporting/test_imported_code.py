@@ -19,7 +19,7 @@ def described(monkeypatch, root: Path, files: dict[str, str], text: bytes = b"x 
         (root / file).write_bytes(text)
         modules[name].__file__ = str(root / file)
     monkeypatch.setattr(module, "sys", SimpleNamespace(modules=modules | more))
-    return decode_imported(encode_imported(module.imported_code()))
+    return decode_imported(encode_imported(module.imported_code()[0]))
 
 
 def test_modules_of_the_project_count_and_installed_ones_do_not(tmp_path, monkeypatch) -> None:

@@ -1,0 +1,140 @@
+"""Remember what a run is an experiment of, and compare each start of its script with the previous one.
+
+The *experiment* is the script, the project's modules, the arguments, and the configuration files that the script reads
+but does not write. Only a running script shows which files these are, so it describes them when it joins. Before it
+starts, the files of the previous start are read again instead. Nodes compare the same description with each other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from adpsgd_node.checkpoint.experiment_file import ExperimentRecord, read_experiment, write_experiment
+from adpsgd_node.checkpoint.run_folder import EARLIER
+from adpsgd_node.core.project_code import MAX_FILES, CodeDifference, ProjectCode
+from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.script.identity import project_script, script_arguments, script_name
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.system.source_files import source_digests
+from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.text import join_names
+from adpsgd_node.wire.code import decode_imported, encode_imported
+from adpsgd_node.wire.trainer import Attach
+
+MAX_NAMED = 10
+"""Most files and options that a message names."""
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """In what a start differs from the previous one. It has names, but no values."""
+
+    files: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
+    """Options of the script, and the script's name if that is another."""
+
+    def __bool__(self) -> bool:
+        return bool(self.files or self.command)
+
+    def __str__(self) -> str:
+        return join_names(list(dict.fromkeys((*self.files, *self.command))), MAX_NAMED)
+
+
+class Experiment:
+    """The experiment in one node's output folder. All methods access the disk."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._key = config.run.encode()  # not the run's secret key, which may be replaced between two starts
+        self._log = EventLog("run")
+
+    def changes(self, command: Sequence[str]) -> Changes | None:
+        """Compare a script that has yet to join with the previous start; None if nothing is known of that start.
+
+        command: the arguments with which python runs the script.
+        """
+        try:
+            before = read_experiment(self._config.folder, self._config.run)
+        except CheckpointError:  # `joined` reports it
+            return None
+        if before is None:
+            return None
+        paths = {name: Path(path) for name, path in before.paths.items()}
+        if before.code.script and (script := project_script(command)) is not None:
+            paths[before.code.script] = Path(*script)
+        code = ProjectCode(script=before.code.script, files=source_digests(iter(paths.items()), MAX_FILES))
+        return _between(before, script_name(command), code.keyed(self._key, script_arguments(command)))
+
+    def joined(self, attach: Attach, command: Sequence[str], *, trained: int, finished: bool) -> tuple[bytes, int]:
+        """Store the experiment of a script that has joined, and warn if the run's model comes from another one.
+
+        Returns `attach.code` without the files that the script writes, and `Go.edits`.
+
+        trained: the run's samples so far. finished: whether the script trains nothing, as the run is finished.
+        """
+        code = decode_imported(attach.code)
+        paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
+        record = ExperimentRecord(
+            run_id=self._config.run,
+            program=script_name(command),
+            code=code.keyed(self._key, script_arguments(command)),
+            paths={name: path.removeprefix(_working_folder()) for name, path in paths.items()},
+        )
+        if (before := self._read()) is not None:
+            changes = _between(before, record.program, record.code)
+            record = replace(record, edits=before.edits + bool(changes))
+            if changes and trained:
+                self._warn(changes, finished=finished)
+        elif attach.unseeded and not trained and os.path.isdir(self._config.folder / EARLIER):
+            self._log.warning(
+                f"the script draws from {join_names(attach.unseeded)} without a seed, so it draws the same numbers as "
+                "in the earlier run: --auto takes the seed from the run's name, which --fresh keeps. For other "
+                "numbers, start all nodes with another --run"
+            )
+        with contextlib.suppress(OSError):  # `RunStore` reports an output folder that cannot be written
+            write_experiment(self._config.folder, record)
+        return encode_imported(code), record.edits
+
+    def warn_if_edited(self, command: Sequence[str]) -> None:
+        """Warn if the experiment of a finished run has changed, for a node that ends without training."""
+        if changes := self.changes(command):
+            self._warn(changes, finished=True)
+
+    def _read(self) -> ExperimentRecord | None:
+        try:
+            return read_experiment(self._config.folder, self._config.run)
+        except CheckpointError as error:
+            self._log.warning("cannot check whether the script has changed since its previous start", why=error)
+            return None
+
+    def _warn(self, changes: Changes, *, finished: bool) -> None:
+        outcome = (
+            "nothing was trained with this change, because the run is finished"
+            if finished
+            else "the run continues with the model that it has trained so far"
+        )
+        self._log.warning(
+            f"the experiment has changed since this node's previous start ({changes}), but {outcome}. To train a new "
+            "model, stop all nodes, and start the first machine with --fresh, which deletes nothing"
+        )
+
+
+def _between(before: ExperimentRecord, program: str, code: ProjectCode) -> Changes:
+    difference = CodeDifference.between(before.code, code)
+    is_renamed = bool(code.script and before.code.script) and code.script not in difference.files
+    if program == before.program or is_renamed or not (program and before.program):
+        return Changes(difference.files, difference.arguments)
+    files = tuple(name for name in difference.files if name != code.script)
+    return Changes(files, (f"{program} in place of {before.program}", *difference.arguments))
+
+
+def _working_folder() -> str:
+    """Return the working folder with a final slash; empty if that folder was deleted."""
+    try:
+        return os.path.join(os.getcwd(), "")
+    except FileNotFoundError:
+        return ""
