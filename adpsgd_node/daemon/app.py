@@ -46,7 +46,7 @@ from adpsgd_node.daemon.script.script_output import NamedSink, line_prefix
 from adpsgd_node.daemon.script.supervise import (
     Supervisor,
 )
-from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE
+from adpsgd_node.daemon.script.typed_command import RELAYED_VARIABLE, TYPED_VARIABLE
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH, log_last_line
 from adpsgd_node.errors import AdpsgdError, PoisonedError, TrainerError
 from adpsgd_node.ids import Address
@@ -102,6 +102,7 @@ def run(
     lines = LineWriter(out, error, terminals=own_terminals(out, error) if supports_control_sequences() else ())
     # A script that has started this daemon writes to the terminal itself, and would collide with the live line.
     terminal = Channel.ERROR in lines.terminals and trainer_fd is None
+    terminal |= bool(os.environ.pop(RELAYED_VARIABLE, ""))
     writer = NodeOutput(lines, terminal=terminal, prefix=line_prefix(config.name))
     set_up_logging(
         config.name,

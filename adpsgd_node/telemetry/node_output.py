@@ -32,7 +32,7 @@ class NodeOutput:
     """The output of one node: its stdout and stderr, and the copy in a file."""
 
     def __init__(self, writer: LineWriter, *, terminal: bool = False, prefix: bytes = b"") -> None:
-        """terminal: whether stderr is a terminal for people. prefix: begins the script's lines, except there."""
+        """terminal: whether stderr leads to a terminal. prefix: begins the script's lines, except there."""
         self._writer = writer
         self._terminal = terminal
         self._prefix = prefix
@@ -47,7 +47,7 @@ class NodeOutput:
 
     def live(self, line: str, *, over_prompt: bool = False) -> None:
         """Draw the live line on a terminal for people; see `LineWriter.live`."""
-        if self._terminal:
+        if self._terminal and Channel.ERROR in self._writer.terminals:  # not through the pipe of `--detach`
             self._writer.live(line if self.for_people else "", over_prompt=over_prompt)
 
     def tell(self, line: str) -> None:

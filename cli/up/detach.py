@@ -22,6 +22,7 @@ from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
 from adpsgd_node.daemon.control.admin import fetch_status, hold_name, request_invitation
 from adpsgd_node.daemon.control.invitation import HEADING
 from adpsgd_node.daemon.control.node_files import KILLED, ended_nodes, socket_path
+from adpsgd_node.daemon.script.typed_command import RELAYED_VARIABLE
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.wire.admin import Status
 
@@ -42,6 +43,8 @@ def run_detached(
     """
     for node in nodes:  # else a node that runs already would be taken for the new one
         hold_name(runtime_dir(), node.run, node.name).close()
+    if sys.stderr.isatty() and len(nodes) == 1:  # sentences do not say which node has written them
+        environment = {**environment, RELAYED_VARIABLE: "1"}
     started_at = time.time()
     process = subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
         [*UP, *arguments],
@@ -72,12 +75,16 @@ async def _wait(
             if code < 0:
                 print(f"adpsgd-node: signal {-code} has killed the node: see `adpsgd-node explain`", file=sys.stderr)
             return code if code >= 0 else 128 - code
-        training = [node for node in nodes if await _trains(node)]
+        answering = [(node, status) for node in nodes if (status := await _status(node)) is not None]
+        training = [node for node, status in answering if has_started(node, status)]
+        if invite and (hosts := [node for node, status in answering if _can_invite(status)] or training):
+            invite = False
+            await _invite(hosts[0])  # at once, so that other machines load their scripts meanwhile
         notes = [note for node in nodes for note in ended_nodes(runtime_dir(), node.run, node.name)]
         codes = [1 if note.exit_code == KILLED else note.exit_code for note in notes if note.at >= started_at]
         if training and len(training) + len(codes) >= len(nodes):
             _pass_on(output)
-            await _conclude(training, invite=invite)
+            _conclude(training)
             return next(filter(None, codes), 0)
         await asyncio.sleep(POLL_INTERVAL_S)  # a node announces its first step to nobody
 
@@ -89,12 +96,17 @@ def _pass_on(output: int) -> None:
         sys.stderr.buffer.flush()
 
 
-async def _trains(node: NodeConfig) -> bool:
-    """Return whether a node answers, and its start has succeeded."""
+async def _status(node: NodeConfig) -> Status | None:
+    """Return a node's status; None if it does not answer."""
     try:
-        return has_started(node, await fetch_status(socket_path(runtime_dir(), node.run, node.name), ASK_TIMEOUT_S))
+        return await fetch_status(socket_path(runtime_dir(), node.run, node.name), ASK_TIMEOUT_S)
     except AdpsgdError:
-        return False
+        return None
+
+
+def _can_invite(status: Status) -> bool:
+    """Return whether a node is in its run, and has started its script."""
+    return status.self_member.phase is not Phase.JOINING and status.evidence.script_pid > 0
 
 
 def has_started(node: NodeConfig, status: Status) -> bool:
@@ -106,20 +118,22 @@ def has_started(node: NodeConfig, status: Status) -> bool:
     return status.self_member.phase in (Phase.TRAINING, Phase.SETTLING) and stepped
 
 
-async def _conclude(nodes: Sequence[NodeConfig], *, invite: bool) -> None:
-    """Print how to reach the running nodes and, as `adpsgd-node invite` does, the command that adds a machine."""
+def _conclude(nodes: Sequence[NodeConfig]) -> None:
+    """Print how to reach the running nodes."""
     names = ", ".join(node.name for node in nodes)
     print(f"\nRunning in the background, also after this terminal closes: {names}. {_commands(nodes)}", file=sys.stderr)
-    if not invite:
-        return
+
+
+async def _invite(node: NodeConfig) -> None:
+    """Print the command that adds a machine, as `adpsgd-node invite` does."""
     try:
-        path = socket_path(runtime_dir(), nodes[0].run, nodes[0].name)
+        path = socket_path(runtime_dir(), node.run, node.name)
         command = await request_invitation(path, INVITATION_TIMEOUT_S)
     except AdpsgdError as error:  # the nodes have started nevertheless
         print(f"adpsgd-node: {error}. `adpsgd-node invite` tries again to print the invitation", file=sys.stderr)
         return
     print(HEADING, file=sys.stderr)
-    print(command)
+    print(command, flush=True)
 
 
 def _commands(nodes: Sequence[NodeConfig]) -> str:

@@ -11,8 +11,9 @@ from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
 from adpsgd_node.errors import JoinError
 from adpsgd_node.telemetry.log import EventLog
 
-LAST_SEEN_AFTER_S = 10.0
-"""After searching for its run this long, a node logs what it last knew of it."""
+LAST_SEEN_AFTER_S = 60.0
+"""After searching for its run this long, a node logs what it last knew of it, and how to take it over. Machines
+that restart together find each other sooner."""
 
 
 async def watch_join(node: DaemonNode, config: NodeConfig) -> None:

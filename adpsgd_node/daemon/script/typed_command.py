@@ -11,6 +11,8 @@ from adpsgd_node.config import JOIN_VARIABLE, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.text import shell_join
 
+RELAYED_VARIABLE = "_ADPSGD_RELAYED"
+"""Set for a node whose output `--detach` passes on to a terminal, so that it writes sentences, not its log."""
 TYPED_VARIABLE = "_ADPSGD_TYPED"
 """Carries the arguments that the user has typed to the nodes of `--per-gpu`, whose own arguments are generated."""
 
