@@ -86,11 +86,3 @@ def byte_count(count: float) -> str:
     """Format a number of bytes in decimal units, as providers bill them: `870 kB`, `1.25 GB`."""
     unit, size = next(((u, s) for u, s in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)) if count >= 0.9995 * s), ("kB", 1e3))
     return f"{count / size:.3g} {unit}"
-
-
-def epoch_text(done: float, target: float) -> str:
-    """Return the epoch under way, counted from 1: `epoch 9/20`; empty if epochs are not known. target: 0 for none."""
-    if not done and not target:
-        return ""
-    last = math.ceil(round(target, 2))
-    return f"epoch {min(int(done) + 1, last)}/{last}" if last else f"epoch {int(done) + 1}"

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
+from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.run_state import RunState
@@ -134,7 +135,8 @@ def start_fresh(nodes: Sequence[NodeConfig], *, confirmed: bool = False) -> None
     check_stopped(folders, nodes[0].network)
     samples = max(folder.samples for folder in folders)
     if samples and not confirmed and not any(folder.is_finished for folder in folders):
-        question = f"The run {run!r} is unfinished, at {samples} samples. Move its files aside and start again? [y/N] "
+        far = progress_of(max(folders, key=lambda folder: folder.samples))
+        question = f"The run {run!r} is unfinished, at {far}. Move its files aside and start again? [y/N] "
         print(question, end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise AdpsgdError(

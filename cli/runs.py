@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -49,11 +50,8 @@ def list_runs(
         return
     from adpsgd_cli.fitting_table import FittingTable, wide_console
 
-    columns = ("run", "folder", "state", "samples", "target", "model_samples", "checkpoint_samples")
-    titles = {column: column.replace("_samples", "'s samples") for column in columns}
-    rows = [{title: str(plain[column] or "-") for column, title in titles.items()} for plain in map(_to_json, found)]
-    least_first = [titles[column] for column in ("checkpoint_samples", "model_samples", "target")]
-    wide_console().print(FittingTable(rows, [*titles.values()], least_first=least_first))
+    rows = [_row(entry) for entry in found]
+    wide_console().print(FittingTable(rows, [*rows[0]], least_first=["checkpoint", "model"]))
 
 
 @runs.command()
@@ -108,6 +106,20 @@ def _find_run_folders(folder: Path) -> list[RunFolder]:
         return list(find_folders(folder.absolute(), refused))
     except OSError as error:
         raise AdpsgdError(f"cannot read {folder}: {error.strerror or error}") from None
+
+
+def _row(entry: RunFolder) -> dict[str, str]:
+    """Return what `runs` shows of one folder."""
+    from adpsgd_node.checkpoint.stored_progress import progress_of
+
+    plain = _to_json(entry)
+    model = "-" if entry.model is None else "yes" if plain["model_samples"] >= entry.samples else "older"
+    return {
+        **{column: plain[column] for column in ("run", "folder", "state")},
+        "progress": str(progress_of(entry, live=entry.in_use)),
+        "model": model,
+        "checkpoint": "-" if entry.checkpoint is None else progress_of(replace(entry, model=None)).position,
+    }
 
 
 def _to_json(entry: RunFolder) -> dict[str, Any]:

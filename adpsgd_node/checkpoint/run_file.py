@@ -50,6 +50,8 @@ class RunRecord:
     samples: int = 0
     """Samples of all nodes together when the record was written."""
     steps: int = 0
+    extra: int = 0
+    """The part of `samples` that the gain has not counted as progress."""
     script: str = ""
     """Digest of the script, with its arguments, that finished the run on this node; empty if unknown."""
     finished_revision: int | None = None
@@ -70,6 +72,8 @@ class RunRecord:
     """Absolute path of the key with which this node has last trained the run; empty if it has none, or if unknown."""
     script_target: int = 0
     """The length of the script's loop in samples, which is the target unless `state` has one; 0 if unknown."""
+    script_steps: int = 0
+    """That length in steps; 0 if it was not given in steps."""
     script_is_due: bool = False
     """Whether the node has started a script that has trained, and has not ended well since. False in a record of
     version 0.5.0 or earlier."""
@@ -121,6 +125,8 @@ def encode_run(record: RunRecord) -> bytes:
         "output": record.output,
         "key_file": record.key_file,
         "script_target": record.script_target,
+        "script_steps": record.script_steps,
+        "extra": record.extra,
         "script_is_due": int(record.script_is_due),
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
@@ -169,6 +175,8 @@ def decode_run(data: bytes) -> RunRecord:
         output=read.text("output", MAX_PATH),
         key_file=read.text("key_file", MAX_PATH),
         script_target=read.count("script_target"),
+        script_steps=read.count("script_steps"),
+        extra=read.count("extra"),
         script_is_due=bool(read.count("script_is_due", 1)),
     )
 

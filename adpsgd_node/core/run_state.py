@@ -331,6 +331,8 @@ class Run:
         """Samples that this node's script would train on one machine; 0: it has not said. They apply to this node
         while the run has no target, so that the options of a node that joins later still set one. With `--steps`,
         they are the samples of that many steps instead, and count as an option."""
+        self.script_steps = 0
+        """The steps in `script_target` if that length was given in steps; otherwise 0."""
         self.is_founder = False
         """Whether this node has started the run from its script's own parameters."""
         self.seedless_since_ms = math.inf

@@ -245,6 +245,8 @@ class Header(ctypes.Union):
     script_target = _Field(_TRAINER + 240, WHOLE, int)
     """Number of samples that the script would train on one machine, or with `--steps`, the samples of that many steps;
     0 means unknown. This is the run's target, unless an option sets the target."""
+    script_steps = _Field(_TRAINER + 560, WHOLE, int)
+    """The steps in `script_target` if the script or `--steps` gives that length in steps; otherwise 0."""
     samples_taken = _Field(_TRAINER + 248, WHOLE, int)
     """Number of samples that steps have taken from the script's loader. It can differ from `samples`, which the script
     can influence through `node.batch_size`."""

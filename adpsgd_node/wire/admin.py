@@ -13,6 +13,7 @@ from adpsgd_node.core.encounters import MAX_ENCOUNTERS, Encounter
 from adpsgd_node.core.logged_values import MAX_LOGGED, Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState
+from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits
@@ -239,6 +240,13 @@ class Status:
     """Bytes of models that the node has sent to others since its start."""
     sent_bytes_per_s: float = 0.0
     """The rate of these in the last minutes."""
+    script_progress: ScriptProgress | None = None
+    """None: the node is of version 0.5.0 or earlier."""
+
+    @property
+    def progress(self) -> ScriptProgress:
+        """The run's progress as people see it."""
+        return self.script_progress or ScriptProgress(ProgressUnit.SAMPLES, self.samples_total, self.samples_target)
 
     @property
     def fraction(self) -> float:
@@ -263,11 +271,14 @@ class Draining:
     """Seconds after which the daemon has ended at the latest."""
 
 
+_AMOUNT = expect(lambda value: 0 <= value <= 2**64, "from 0 to 2^64")
+_UNIT = expect(lambda value: value <= max(ProgressUnit), "a known unit").after_read(ProgressUnit)
 _STATUS = form(
     Status,
     AS_IS,
     self_member=_MEMBER.at("self"),
     worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE, clock_speed_up=FINITE),
+    script_progress=form(ScriptProgress, AS_IS, unit=_UNIT, done=_AMOUNT, total=_AMOUNT),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
     evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from rich.console import Group, RenderableType
 from rich.text import Text
@@ -15,7 +15,7 @@ from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import Condition, by_condition, summary_of, training_speeds
 from adpsgd_node.ids import NodeId
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.text import duration, epoch_text, join_names, printable
+from adpsgd_node.text import duration, join_names, printable
 from adpsgd_node.wire.admin import MemberStatus, Status
 
 MAX_PROBLEMS = 8
@@ -50,7 +50,7 @@ def to_table(status: Status, *, everyone: bool = False) -> RenderableType:
     if len(status.members) > SMALL_RUN:
         return Group(*header, *_large_run(status, everyone=everyone))
     rows = [_row(entry, own=status.self_member.id) for entry in sorted(status.members, key=lambda e: e.member.id)]
-    return Group(*header, FittingTable(rows, _COLUMNS, least_first=_LEAST_FIRST, numbers=_NUMBERS))
+    return Group(*header, _table(status, rows, _COLUMNS, _LEAST_FIRST))
 
 
 def _large_run(status: Status, *, everyone: bool) -> Iterator[RenderableType]:
@@ -60,7 +60,7 @@ def _large_run(status: Status, *, everyone: bool) -> Iterator[RenderableType]:
     yield Text.assemble((f"{len(status.members)} nodes: ", "bold"), Text(", ").join(counts))
     if speeds := training_speeds(status.members):
         least, median, most = (number(of(speeds)) for of in (min, statistics.median, max))
-        yield Text(f"samples/s of a node: {least} to {most}, median {median}")
+        yield Text(f"{status.progress.counted}/s of a node: {least} to {most}, median {median}")
     rows = [
         _row(entry, own) | {"condition": Text(condition, _CONDITION_COLORS.get(condition, ""))}
         for condition, entries in groups.items()
@@ -68,9 +68,22 @@ def _large_run(status: Status, *, everyone: bool) -> Iterator[RenderableType]:
         if everyone or place < OF_EACH_CONDITION or entry.member.id == own
     ]
     columns = (*_COLUMNS[:3], "condition", *_COLUMNS[3:])
-    yield FittingTable(rows, columns, least_first=_LEAST_FIRST_OF_LARGE_RUN, numbers=_NUMBERS)
+    yield _table(status, rows, columns, _LEAST_FIRST_OF_LARGE_RUN)
     if more := len(status.members) - len(rows):
         yield Text(f"and {more} more; `adpsgd-node status --all` lists all nodes")
+
+
+def _table(
+    status: Status, rows: list[dict[str, str | Text]], columns: Sequence[str], least_first: Sequence[str]
+) -> FittingTable:
+    """Return the table of members. It names no samples if the run counts only steps."""
+    speed, hidden = f"{status.progress.counted}/s", "samples" * status.progress.samples_are_steps
+
+    def shown(titles: Sequence[str]) -> list[str]:
+        return [speed if title == "samples/s" else title for title in titles if title != hidden]
+
+    rows = [row | {speed: row["samples/s"]} for row in rows]
+    return FittingTable(rows, shown(columns), least_first=shown(least_first), numbers=shown(_NUMBERS))
 
 
 def _row(entry: MemberStatus, own: NodeId) -> dict[str, str | Text]:
@@ -110,7 +123,8 @@ def _header(status: Status) -> list[Text]:
     lines = [
         Text(f"run {status.run_id}, node {own.id.name}: {_doing(status)} at {own.address}", style="bold"),
         Text(
-            f"step {status.step}, {number(status.samples_per_s)} samples/s, loss {number(status.loss)}, "
+            f"step {status.step} of this node, {number(status.samples_per_s)} {status.progress.counted}/s, "
+            f"loss {number(status.loss)}, "
             f"accuracy {number(status.accuracy)}, consensus distance {number(status.consensus_distance, 3)}"
         ),
         Text(f"the run: {_run(status)}"),
@@ -141,8 +155,8 @@ def _header(status: Status) -> list[Text]:
 
 
 def _script(status: Status) -> str:
-    """Return the script's name, epoch and learning rate, and what the node sends, as far as they are known."""
-    parts = [status.script, epoch_text(status.epochs_done, status.epochs_target)]
+    """Return the script's name and learning rate, and what the node sends, as far as they are known."""
+    parts = [status.script]
     if status.learning_rate:
         parts.append(f"learning rate {status.learning_rate:.3g}")
     if status.sent_bytes:
@@ -177,10 +191,12 @@ def _doing(status: Status) -> str:
 def _run(status: Status) -> str:
     """Return the progress of the run, the speed of all nodes together, and the estimated time left."""
     summary = summary_of(status)
-    parts = [f"{status.samples_total} samples, no target"]
-    if status.samples_target:
-        parts = [f"{status.samples_total} of {status.samples_target} samples ({status.fraction:.0%})"]
-    parts += [f"{status.steps_total} steps", f"{number(summary.samples_per_s)} samples/s"]
+    progress = status.progress
+    parts = [
+        str(progress),
+        *["no target"] * (not progress.total),
+        f"{number(summary.samples_per_s)} {progress.counted}/s",
+    ]
     if summary.left_s is not None:
         parts.append(f"{duration(summary.left_s)} left")
     if status.worth is not None and status.worth.gain > 1:

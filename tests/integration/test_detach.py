@@ -72,7 +72,7 @@ async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they
     assert (await following).stdout.endswith(again)
     exported = await type_in(nodes, "b", re.findall("`(.*?)`", drained.stdout)[0])
     samples = read_metadata(Path(exported.stdout.strip()))["samples"]
-    assert f"({samples} samples)" in drained.stdout
+    assert f"at {samples} of 9999999 samples (" in drained.stdout
     continued = await type_in(nodes, "b", again)
     assert continued.returncode == 0, continued.stderr
     assert (await fetch_status(sockets["b"], PATIENCE_S)).samples_total > int(samples)

@@ -117,7 +117,7 @@ async def test_sigterm_ends_a_node_in_order_and_the_others_tell_it_from_one_that
     assert not _lives(script)
     assert not second.socket.exists()
     assert "this node ends while it averages" not in second.text()
-    assert second.text().rpartition(" progress: ")[2].startswith(f"step {second.events('step')[-1]['step']}, ")
+    assert second.text().rpartition(" progress: ")[2].startswith(f"step {second.events('step')[-1]['step']} of ")
     await first.wait_for(lambda s: s.step > status.step, "steps of the one that is left")
 
     failing = nodes.start("n2", "--max-restarts=0", script=trainer("--raise-at=20"), seeds=seeds)

@@ -57,7 +57,7 @@ async def test_a_node_alone_trains_finishes_and_says_how_far_it_is(nodes: Nodes)
     assert f": training is finished; the model is in {node.model}. " in said[-1]
     first, *_, last = (line.partition(" progress: ")[2] for line in said if " progress: " in line)
     assert first.startswith("step ")
-    assert last.startswith("step 200, loss ")
+    assert last.startswith("step 200 of this node, loss ")
     assert last.endswith("; the run: 1600 of 1600 samples (100%)")
 
 

@@ -131,9 +131,9 @@ def test_a_stopped_node_names_its_progress_its_checkpoint_and_the_command_that_c
     ended, message = node.end()
     assert ended == code
     (checkpoint,) = node.output.glob("checkpoints/0*")
-    samples = next(n for n in range(BATCH, BATCH * STEPS, BATCH) if f"({n} samples)" in message)
+    samples = next(n for n in range(BATCH, BATCH * STEPS, BATCH) if f"at {n} of 200 samples" in message)
     for text in (message, node.explain()):
-        assert f"run is at {samples // 2}% ({samples} samples) in this node's newest checkpoint, {checkpoint};" in text
+        assert f"at {samples} of 200 samples ({samples // 2}%) in this node's newest checkpoint, {checkpoint};" in text
         assert "`adpsgd-node export a`" in text
         assert text.endswith(CONTINUE)
         assert "fix" not in text

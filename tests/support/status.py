@@ -6,6 +6,7 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.wire.admin import Evidence, Finding, MemberStatus, Status, Worth
 
@@ -65,6 +66,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         logged=(Logged("loss", 0.25, 99), Logged("eval/loss", 0.5, 90)),
         averaging="this node averages its model with another node every 14 steps",
         script="train.py",
+        script_progress=ScriptProgress(ProgressUnit.EPOCHS, 8.5, 20.0),
         epochs_done=8.5,
         epochs_target=20.0,
         learning_rate=0.001,

@@ -445,6 +445,7 @@ class TrainerHost:
         if (model_buffer := node.training.model_buffer) is None:
             return
         run.suggest(model_buffer.header.script_target)
+        run.script_steps = min(model_buffer.header.script_steps, run.script_target)
         if self._reference is not None:
             self._reference.follow(model_buffer.header, node.run_progress())
         if not run.dataset_size and (size := model_buffer.header.assigned.wanted[0]):

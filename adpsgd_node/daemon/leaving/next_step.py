@@ -11,10 +11,9 @@ import os
 import shlex
 from pathlib import Path
 
-from adpsgd_node.checkpoint.extra_files import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
 from adpsgd_node.checkpoint.stored_model import is_index
-from adpsgd_node.errors import CheckpointError
+from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.text import read_text
 
 COMMAND_FILE = "command.txt"
@@ -52,7 +51,7 @@ def describe_files(folder: RunFolder | None, node: str) -> str:
     """Return sentences that say how far the run is, and where the node's model or its newest checkpoint is."""
     if folder is not None and folder.model is not None and folder.model.run_progress.samples >= folder.samples:
         state = "is finished" if folder.is_finished else "is not finished, and stays open"
-        model = f"its model, trained on {folder.samples} samples, is {folder.model.path}"
+        model = f"its model, trained up to {progress_of(folder).position}, is {folder.model.path}"
         is_due = folder.is_finished and folder.record.script_is_due
         due = " The script has not run to its end, so the same command runs it again with that model." * is_due
         return f"The run {state}: {model}. {how_to_load(folder.model.path)}.{due}"
@@ -60,7 +59,7 @@ def describe_files(folder: RunFolder | None, node: str) -> str:
         return "This node has no checkpoint of the run."
     export = f"adpsgd-node export {node}" + f" --run {folder.record.run_id}" * (folder.record.run_id != "default")
     return (
-        f"The run is at {_progress(folder)} in this node's newest checkpoint, {folder.checkpoint.path}; `{export}` "
+        f"The run is at {progress_of(folder)} in this node's newest checkpoint, {folder.checkpoint.path}; `{export}` "
         "makes a model file of it."
     )
 
@@ -86,20 +85,3 @@ def next_step(command: str, *, finished: bool, failed: bool) -> str:
 def is_done(folder: RunFolder | None) -> bool:
     """Return whether a folder has the model of a run that is finished, and its script has ended well."""
     return folder is not None and folder.model is not None and folder.is_finished and not folder.record.script_is_due
-
-
-def _progress(folder: RunFolder) -> str:
-    """Return how far the run is in the folder's checkpoint, such as `45% (14464 samples)`."""
-    assert folder.checkpoint is not None, "the caller has checked that"
-    manifest, state, target = folder.checkpoint.manifest, folder.record.state, folder.record.target_samples
-    if not (target or state.dataset_size):
-        return f"{manifest.run_samples} samples"
-    extra = 0
-    with contextlib.suppress(CheckpointError):  # the percentage is then somewhat too high
-        content = (
-            None if state.real_target else folder.checkpoint.read_extra(EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES)
-        )
-        extra = 0 if content is None else with_extra_samples(manifest, content).run_extra
-    done = manifest.run_samples - extra
-    far = f"{min(100, 100 * done // target)}%" if target else f"epoch {done // state.dataset_size + 1}"
-    return f"{far} ({manifest.run_samples} samples)"

@@ -27,6 +27,7 @@ from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, 
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, is_index, written_path
+from adpsgd_node.checkpoint.stored_progress import totals_of
 from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.gain import Gain
 from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
@@ -41,6 +42,7 @@ from adpsgd_node.core.run_state import (
     Target,
     falls_short,
 )
+from adpsgd_node.core.script_progress import ScriptProgress, script_progress
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.gain.publishing import sample_weight
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
@@ -245,8 +247,10 @@ class RunStore:
             state=self._run.state,
             samples=totals.samples,
             steps=totals.steps,
+            extra=totals.extra,
             asked=self._asked,
             script_target=self._run.script_target if self._trains else self._record.script_target,
+            script_steps=self._run.script_steps if self._trains else self._record.script_steps,
             checkpoints=self._checkpoints,
             output=str(self._context.output.resolve()) if self._checkpoints else "",
         )
@@ -319,6 +323,13 @@ class RunStore:
         """Part of the run that all nodes together have trained; 0 if the run has no target."""
         target = self.weighted_target
         return min(1.0, self._context.progress().totals().weighted / target) if target else 0.0
+
+    def progress(self, totals: Totals | None = None) -> ScriptProgress:
+        """Return the run's progress as people see it: at present, or at these counters."""
+        # A restarted script shows its length only within its first steps.
+        known = self._run if self._run.script_target or self._stepped_at else self._record
+        totals = totals or self._context.progress().totals()
+        return script_progress(self._run.state, totals, known.script_target, known.script_steps)
 
     @property
     def epochs(self) -> tuple[float, float]:
@@ -610,15 +621,12 @@ class RunStore:
         Returns an empty text if this node knows of no progress of the run. command: continues the run from this node.
         """
         newest, record = self._context.checkpointing.restorer.newest(None), self._record
-        samples = max(record.samples, 0 if newest is None else newest.manifest.run_samples)
-        if not samples:
+        totals = Totals(record.steps, record.samples, record.extra)
+        if newest is not None and newest.manifest.run_samples >= totals.samples:
+            totals = totals_of(newest)
+        if not totals.samples:
             return ""
-        target, own = self.target_samples, self._context.identity().name
-        far = (
-            f"{samples} of {target} samples ({100 * min(samples, target) // target} %)"
-            if target
-            else f"{samples} samples"
-        )
+        far, own = self.progress(totals), self._context.identity().name
         trained = () if newest is None else (entry.node.name for entry in newest.manifest.progress)
         members = () if newest is None else (hint.name for hint in newest.manifest.members)
         others = sorted(

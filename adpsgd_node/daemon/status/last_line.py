@@ -30,7 +30,7 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
     if (totals := progress.totals()).extra:
         more = totals.extra / max(1, totals.weighted)
         included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
-        trained = f"the nodes have trained {totals.samples} samples{included}"
+        trained = f"the nodes have trained {totals.samples} {node.run_store.progress().counted}{included}"
         model = f"{trained}, {more:.0%} more than one machine would; {model}"
     if node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"

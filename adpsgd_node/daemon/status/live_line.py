@@ -12,10 +12,10 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.node_output import NodeOutput
-from adpsgd_node.text import byte_count, duration, epoch_text, join_names
+from adpsgd_node.text import byte_count, duration, join_names
 
-BAR_COLUMNS = 14
-"""With this width, the whole line fits into 80 columns."""
+BAR_COLUMNS = 10
+"""With this width, the line of a run of up to 99,999 steps fits into 80 columns."""
 MAX_SHARES = 8
 """Most machines whose share the summary gives."""
 
@@ -69,18 +69,15 @@ class LiveLine:
             samples[entry.node.name] += entry.samples
         shares = [f"{name} {count / samples.total():.0%}" for name, count in (+samples).most_common()]
         if len(shares) > 1:
-            self._output.tell(f"Share of the samples: {join_names(shares, MAX_SHARES)}.")
+            self._output.tell(f"Share of the {node.run_store.progress().counted}: {join_names(shares, MAX_SHARES)}.")
 
     def _progress(self, now: float, swim: Swim) -> str:
         """Return the line of a node that trains."""
-        node, reading = self._node, self._report.reading(now)
-        parts = [f"{reading.run_samples} samples"]
-        if reading.target_samples:
-            fraction = node.run_store.fraction
-            filled = round(fraction * BAR_COLUMNS)
-            parts = [f"{'━' * filled}{'┄' * (BAR_COLUMNS - filled)} {int(100 * fraction)}%"]
-        if epoch := epoch_text(*node.run_store.epochs):
-            parts.append(epoch)
+        reading = self._report.reading(now)
+        parts, percent = [reading.progress.position], reading.progress.percent
+        if reading.progress.total:
+            filled = round(percent / 100 * BAR_COLUMNS)
+            parts.insert(0, f"{'━' * filled}{'┄' * (BAR_COLUMNS - filled)} {percent}%")
         if math.isfinite(reading.loss):
             parts.append(f"loss {reading.loss:.3g}")
         machines = sum(member.phase is Phase.TRAINING for member in swim.live())

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from adpsgd_node.core.script_progress import ScriptProgress
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import duration
 from adpsgd_node.wire.admin import Worth
@@ -23,10 +24,8 @@ class Reading:
     """Last loss of this node; NaN if its script has logged none."""
     samples_per_s: float
     """Training speed of this node."""
-    run_samples: int
-    """Samples trained by all nodes together."""
-    target_samples: int
-    """Target of the run; 0: none."""
+    progress: ScriptProgress
+    """Of the whole run."""
     left_s: float | None
     """Seconds until the target; None if not known."""
     stepping: bool
@@ -59,20 +58,20 @@ class ProgressLog:
     def _log_progress(self, reading: Reading, now: float) -> None:
         """Log one line about this node and its run."""
         self._logged_step, self._logged_at = reading.step, now
-        own = [f"step {reading.step}"]
+        own = [f"step {reading.step} of this node"]
         if math.isfinite(reading.loss):
             own.append(f"loss {reading.loss:.4g}")
         if reading.samples_per_s >= 1:
-            own.append(f"{reading.samples_per_s:.0f} samples/s")
+            own.append(f"{reading.samples_per_s:.0f} {reading.progress.counted}/s")
         worth = f", {reading.worth}" if reading.worth and reading.worth.gain > 1 and reading.stepping else ""
         self._log.info(f"{', '.join(own)}; the run: {_run(reading)}{worth}")
 
 
 def _run(reading: Reading) -> str:
     """Return how far the run is, as the end of the log line."""
-    samples, target = reading.run_samples, reading.target_samples
-    if not target:
-        return f"{samples} samples, no target"
-    percent = int(100 * reading.worth.fraction) if reading.worth else min(100, 100 * samples // target)
-    share = f"{samples} of {target} samples ({percent}%)"
-    return f"{share}, {duration(reading.left_s)} left" if reading.left_s and samples < target else share
+    progress = reading.progress
+    if not progress.total:
+        return f"{progress}, no target"
+    return (
+        f"{progress}, {duration(reading.left_s)} left" if reading.left_s and progress.percent < 100 else str(progress)
+    )

@@ -223,6 +223,7 @@ class StatusReporter:
             learning_rate=header.learning_rate if header else 0.0,
             sent_bytes=node.upload_limit.sent_bytes,
             sent_bytes_per_s=(node.upload_limit.sent_bytes - sent_before) / max(1.0, now - sent_at),
+            script_progress=node.run_store.progress(),
             averaging=self._averaging(),
             worth=self._worth(),
         )
@@ -252,8 +253,7 @@ class StatusReporter:
             step=node.training.progress()[0],
             loss=model_buffer.header.loss if model_buffer else float("nan"),
             samples_per_s=self._history.samples_per_s(now, swim),
-            run_samples=swim.progress.totals().samples,
-            target_samples=node.run_store.target_samples,
+            progress=node.run_store.progress(),
             left_s=self.summary.left_s,
             stepping=node.trainer_state is TrainerState.STEPPING,
             worth=self._worth(),
@@ -333,10 +333,9 @@ class StatusReporter:
     def text(self, now: float) -> str:
         """Return the status as plain text for people."""
         status = self.status(now)
-        target = f" of {status.samples_target}" if status.samples_target else ""
         lines = [
             f"{status.self_member.id} of run {status.run_id}: {status.self_member.phase.name.lower()}",
-            f"step {status.step}; the run: {status.samples_total}{target} samples",
+            f"step {status.step} of this node; the run: {status.progress}",
             *(f"problem of {join_names(each.nodes)}: {each.what} {each.remedy}".rstrip() for each in problems(status)),
             "INSECURE: traffic between nodes is neither encrypted nor authenticated" if status.insecure else "",
             *(f"{entry.member} steps={entry.steps} samples={entry.samples}" for entry in status.members),

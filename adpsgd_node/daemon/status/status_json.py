@@ -10,6 +10,7 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import by_condition, summary_of
 from adpsgd_node.errors import WireError
@@ -59,6 +60,7 @@ def to_json(status: Status) -> dict[str, object]:
         "steps_total": status.steps_total,
         "samples_total": status.samples_total,
         "samples_target": status.samples_target or None,
+        "progress": _progress_json(status.progress),
         "unsettled": status.unsettled,
         "problem": status.problem or None,
         "findings": [asdict(finding) for finding in status.findings],
@@ -104,6 +106,7 @@ def from_json(plain: Any) -> Status:
             run_id=plain["run"],
             worth=Worth(**worth, **{name: plain.get(name) or 0 for name in _BESIDE_WORTH}) if worth else None,
             samples_target=plain["samples_target"] or 0,
+            script_progress=_progress(plain["progress"]) if "progress" in plain else None,
             http_address=plain["http"],
             trainer_pid=plain["trainer_pid"] or 0,
             findings=findings or finding_of_earlier_version(plain["problem"] or ""),
@@ -119,6 +122,22 @@ def from_json(plain: Any) -> Status:
         return decode_status(encode_status(status))  # checks types and limits
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise WireError(f"the answer is not the status of a node ({type(error).__name__}: {error})") from None
+
+
+def _progress_json(progress: ScriptProgress) -> dict[str, object]:
+    return {
+        "unit": progress.unit.name.lower(),
+        "done": progress.done,
+        "total": progress.total or None,
+        "percent": progress.percent if progress.total else None,
+        "text": progress.position,
+        "samples_are_steps": progress.samples_are_steps,
+    }
+
+
+def _progress(plain: Any) -> ScriptProgress:
+    unit = ProgressUnit[plain["unit"].upper()]
+    return ScriptProgress(unit, plain["done"], plain["total"] or 0.0, plain["samples_are_steps"])
 
 
 _WORTH = ("gain", "speed_up", "fraction")

@@ -209,7 +209,7 @@ def _finishes(status: Status) -> str | None:
         case Phase.FINISHED if short:
             return _told(
                 "has finished before the run's target",
-                f"The model of {status.samples_total} of {status.samples_target} samples is in {status.output}",
+                f"The model at {status.progress} is in {status.output}",
                 "start the nodes again if the run should continue",
             )
         case Phase.FINISHED:
@@ -233,7 +233,7 @@ def _is_well(status: Status) -> str:
     """Explain a node that trains as it should: its speed, and its last exchange."""
     evidence = status.evidence
     loss = f", loss {status.loss:.4g}" if math.isfinite(status.loss) else ""
-    facts = [f"Step {status.step}, {status.samples_per_s:.4g} samples/s{loss}"]
+    facts = [f"Step {status.step} of this node, {status.samples_per_s:.4g} {status.progress.counted}/s{loss}"]
     if math.isfinite(evidence.exchange_age_s):
         facts.append(f"models were last averaged {duration(evidence.exchange_age_s)} ago")
     if math.isfinite(status.consensus_distance):
@@ -261,7 +261,7 @@ def _slowest(status: Status) -> str:
         return ""
     (least, slow), (most, fast) = min(paces), max(paces)
     slow = "this node" if slow == status.self_member.name else slow
-    return f"the slowest node is {slow}, with {least:.4g} samples/s; {fast} makes {most:.4g}"
+    return f"the slowest node is {slow}, with {least:.4g} {status.progress.counted}/s; {fast} makes {most:.4g}"
 
 
 RULES: tuple[Callable[[Status], str | None], ...] = (

@@ -51,10 +51,14 @@ class BaseDriver(LoopDriver):
             self.target_is_open = self._awaits_reference()
             self._set_target(steps.place(count, self.loop.run(), steps.ratio)[1])
 
-    def _set_target(self, samples: int) -> None:
-        """Tell the daemon the script's target in samples, if it has changed; 0 withdraws it."""
-        host = self.loop.host
-        if not self.loop.steps.detached and host.header.script_target != samples and not self._awaits_reference():
+    def _set_target(self, samples: int, count: int = 0) -> None:
+        """Tell the daemon the script's target in samples, if it has changed; 0 withdraws it.
+
+        count: the target in steps, if the samples are only an estimate from it.
+        """
+        host, steps = self.loop.host, self.loop.steps
+        if not steps.detached and host.header.script_target != samples and not self._awaits_reference():
+            host.header.script_steps = host.target_steps or count or (steps.length and steps.steps_at(samples))
             host.header.script_target = samples
             host.count(0)  # wakes the daemon
 

@@ -38,7 +38,7 @@ class NumberedSteps(EpochDriver):
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or loop.passes.shape is not None
             # With a loader, wait for the first step, which shows how many samples a step has.
             if (loop.steps.made or not loop.passes.sizes) and is_off:
-                self._set_target(target)
+                self._set_target(target, count)
             # A divided step, or one of a batch below the reference, may be less than a step of the run, so its number
             # may come again.
             is_whole = not loop.steps.no_op and loop.steps.scale >= 1 and loop.steps.divisor == 1

@@ -46,6 +46,12 @@ def test_the_length_of_the_scripts_loop_is_the_target_if_no_option_gave_one(cli,
     assert json.loads(cli("runs", "--folder", output, "--json"))["target"] == 300
 
 
+def test_the_table_has_the_progress_in_the_scripts_unit(cli, output: Path) -> None:
+    assert "epoch 4 of 4 (100%)" in cli("runs", "--folder", output)
+    write_run(output, RunRecord(run_id=RUN, state=RunState(begun_ms=1), script_target=300, script_steps=30))
+    assert "step 20 of 30 (66%)" in cli("runs", "--folder", output)
+
+
 def test_what_an_earlier_version_wrote_is_listed_too(cli, output: Path) -> None:
     (output / "run.json").unlink()
     entry = json.loads(cli("runs", "--folder", output, "--json"))

@@ -17,6 +17,7 @@ from rich.console import Console
 from adpsgd_cli.node.status_view import number, to_table
 from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.wire.admin import MemberStatus, Status
@@ -102,7 +103,9 @@ def test_another_name_is_refused_with_the_known_ones_or_with_its_machine(sockets
     assert name in cli.err
 
 
-@pytest.mark.parametrize(("options", "step"), [(["--json"], r'(?m)^.*?"step": (\d+),'), ([], r"step (\d), ")])
+@pytest.mark.parametrize(
+    ("options", "step"), [(["--json"], r'(?m)^.*?"step": (\d+),'), ([], r"step (\d) of this node")]
+)
 def test_watching_prints_each_status_and_ends_with_the_node(sockets, cli, monkeypatch, options, step) -> None:
     monkeypatch.setattr("adpsgd_cli.node.status.WATCH_INTERVAL_S", 0.0)
     sockets.add("demo.node-0.sock", *(replace(example_status(), step=step) for step in (1, 2, 3)))
@@ -116,7 +119,7 @@ def test_table_shows_node_run_and_members(sockets, cli, monkeypatch) -> None:
     text = cli("status")
     for expected in (
         "run demo, node node-0: training, stalled",
-        "6400 of 12800 samples (50%)",
+        "the run: epoch 8.5 of 20 (42%)",
         "INSECURE",
         "problem: Clock stands still. It shows 1970.\n  do: Wind it up.",
         "problem: Late.",
@@ -146,10 +149,16 @@ def test_name_wider_than_the_terminal_is_whole_all_the_same() -> None:
 
 
 def test_healthy_node_shows_neither_warning() -> None:
-    text = rendered(replace(example_status(), insecure=False, findings=(), samples_target=0))
+    text = rendered(replace(example_status(), insecure=False, findings=(), samples_target=0, script_progress=None))
     assert "INSECURE" not in text
     assert "problem" not in text
     assert "6400 samples, no target" in text
+
+
+def test_a_loop_without_a_loader_is_shown_in_steps_alone() -> None:
+    text = rendered(replace(example_status(), script_progress=ScriptProgress(ProgressUnit.STEPS, 310, 600, True)))
+    assert "the run: step 310 of 600 (51%)" in text
+    assert "samples" not in text
 
 
 def test_script_that_is_busy_says_with_what() -> None:
