@@ -17,7 +17,7 @@ from adpsgd_node.errors import AdpsgdError
 ANSWER_LIMIT_S = 300.0
 """Longest wait for an answer. A container or a tmux session may have a terminal at which nobody sits."""
 MAX_ANSWER_BYTES = 4096
-_ANSWERS = {b"c": False, b"continue": False, b"n": True, b"new": True}
+_ANSWERS = {b"c": False, b"continue": False, b"b": True, b"begin": True}
 
 
 def wants_new_run(nodes: Sequence[NodeConfig], command: Sequence[str]) -> bool:
@@ -35,12 +35,12 @@ def wants_new_run(nodes: Sequence[NodeConfig], command: Sequence[str]) -> bool:
     termios.tcflush(STDIN, termios.TCIFLUSH)  # what was typed before the question is no answer to it
     print(f"The run {nodes[0].run!r} is unfinished, and has changed since its last start: {changes}.", file=sys.stderr)
     while True:
-        question = "Continue with its model (c), or begin a new run, as --fresh does (n)? Nothing is deleted. [c/n] "
+        question = "Continue with its model (c), or begin a new run, as --fresh does (b)? Nothing is deleted. [c/b] "
         print(question, end="", file=sys.stderr, flush=True)
         if not select.select([STDIN], [], [], ANSWER_LIMIT_S)[0]:
             print(f"\nNo answer within {ANSWER_LIMIT_S:g} s, so the run continues.", file=sys.stderr)
             return False
         if not (line := os.read(STDIN, MAX_ANSWER_BYTES)):  # unbuffered, as further lines are for the script
-            raise AdpsgdError("nothing was changed, and no node was started: type the command again, and answer c or n")
+            raise AdpsgdError("nothing was changed, and no node was started: type the command again, and answer c or b")
         if (answer := _ANSWERS.get(line.strip().lower())) is not None:
             return answer

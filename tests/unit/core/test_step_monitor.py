@@ -95,3 +95,16 @@ def test_a_pause_is_usual_up_to_twice_the_longest_earlier_one() -> None:
     wait(pulse, 400, 1001, 101)
     assert pulse.pauses_as_usual(1000.0)
     assert not pulse.pauses_as_usual(1001.0)
+
+
+def test_a_noticed_pause_is_a_hang_after_ten_times_its_usual_length_and_the_first_one_after_an_hour() -> None:
+    pulse = stepping(0.1)
+    pulse.update_pause(100, 1, 0.0)
+    assert (pulse.stalled(3700.0), pulse.stalled(3701.0)) == (False, True)
+    wait(pulse, 100, 500, 1000)
+    pulse.update_pause(500, 2, 20.0)  # as in a skipped epoch, no step lies between the two
+    assert (pulse.stalled(700.0), pulse.stalled(701.0)) == (False, True)
+    wait(pulse, 500, 690, 1000)
+    pulse.update(691, 1001)
+    pulse.update_pause(691, 2, None)
+    assert pulse.patience_s == 60

@@ -150,3 +150,17 @@ def test_a_token_in_the_command_line_is_passed_on_nowhere(cli, daemon, monkeypat
     assert "--seeds=192.0.2.1:7400" in passed
     assert "other users of this machine can read the token" in passed
     assert token[8:50] not in passed
+
+
+@pytest.mark.parametrize(
+    ("name", "first_line", "mode", "typed"),
+    [("train", "#!/usr/bin/env bash", 0o755, "./train"), ("train.sh", "", 0o644, "bash train.sh")],
+)
+def test_a_shell_script_is_refused_with_what_to_type(tmp_path, monkeypatch, name, first_line, mode, typed) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / name).write_text(f"{first_line}\npython train.py --rate $RATE\n")
+    (tmp_path / name).chmod(mode)
+    with pytest.raises(ConfigError, match=f"in place of `python`.* type: {typed}$"):
+        find_script(name, (), module=False)
+    (tmp_path / name).write_text("#!/bin/sh\n'''exec' python $0\n' '''\nimport litgpt\n")  # as pip writes a command
+    assert find_script(name, (), module=False) == (name,)
