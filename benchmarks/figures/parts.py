@@ -102,6 +102,24 @@ def computing(result: Result) -> str:
     return markdown(["", *result["scripts"]], [cells for cells in rows if any(cells[1:])])
 
 
+def recipes(result: Result) -> str:
+    """Format a row for each run of a recipe that has its two plain scripts. More than two processes have no time."""
+    rows = []
+    for title, runs in result["recipes"].items():
+        if not (plain := runs.get("pair-2")):
+            continue
+        loss, seconds = statistics.fmean(plain["losses"]), statistics.fmean(plain["own_seconds"])
+        others = {tuple(name.split("-")): run for name, run in runs.items() if run is not plain}
+        time = f"{seconds:.0f} s" if any(count == "2" for _, count in others) else ""
+        rows.append([title, "one, two seeds", ", ".join(f"{one:.4f}" for one in plain["losses"]), "", time])
+        for (kind, count), run in others.items():
+            machines = f"{count} nodes" if kind == "nodes" else f"{count} with DDP"
+            above = f"{100 * (max(run['losses']) / loss - 1):+.1f} %"
+            time = f"{run['seconds']:.0f} s ({seconds / run['seconds']:.2f})" if count == "2" else ""
+            rows.append(["", machines, above, f"{plain['samples'][0] / max(run['samples']):.2f}", time])
+    return markdown(["recipe", "machines", "held-out loss", "speed-up in samples", "time (speed-up)"], rows)
+
+
 def speed_up(result: Result) -> str:
     def cells(rows: Result) -> list[str]:
         one, *several = rows.values()

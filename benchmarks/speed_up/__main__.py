@@ -1,9 +1,10 @@
 """Measure the loss and the speed-up of unchanged scripts under `--auto --epochs`, beside one machine.
 
-    make speed-up                                     # all four tables; goes on where it has stopped
+    make speed-up                                     # all five tables; goes on where it has stopped
     make speed-up DO=computing                        # scripts whose steps compute, on the clock; needs two idle cores
     make speed-up DO="computing --scripts mlp --kinds nodes other --other-bin OLD/bin"    # beside another installation
     make speed-up DO="computing --kinds rates"        # one machine's loss at half and twice each script's rate
+    make speed-up DO=recipes                          # recipes with gradient accumulation; one of them needs trl
     make speed-up DO=table                            # tiny models, whose steps sleep
     make speed-up DO=links                            # the same over slow links
     make speed-up DO=pretrained                       # pretrained models, whose steps compute
@@ -28,12 +29,13 @@ from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import computing, pretrained, slow_speed_up, speed_up
+from figures.parts import computing, pretrained, recipes, slow_speed_up, speed_up
 
 from speed_up.computing import table as computing_table
 from speed_up.computing.cells import RECIPES, Kind
 from speed_up.pretrained.cells import CELLS
 from speed_up.pretrained.table import Table
+from speed_up.recipes import table as recipes_table
 from speed_up.schedule import measure
 from speed_up.tasks import ONE, ROWS, SLOW_ROWS, TASKS, WIDE_TASKS, Task, prepare
 from speed_up.trial import Trial
@@ -65,13 +67,14 @@ def print_rates(task: Task, data: Path) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["computing", "table", "links", "pretrained", "rates", "links-rates"]
-    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first four")
+    verbs = ["computing", "recipes", "table", "links", "pretrained", "rates", "links-rates"]
+    parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first five")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--rows", nargs="+", choices=ROWS | SLOW_ROWS, default=list(ROWS | SLOW_ROWS))
     parser.add_argument("--cells", nargs="*", choices=CELLS, default=list(CELLS), help="of the pretrained models")
+    parser.add_argument("--recipes", nargs="*", choices=recipes_table.CELLS, default=recipes_table.CELLS)
     parser.add_argument("--small", action="store_true", help="train the pretrained and computing scripts only briefly")
     group, kinds = parser.add_argument_group("scripts that compute"), [kind.value for kind in Kind]
     group.add_argument("--scripts", nargs="+", choices=RECIPES, default=list(RECIPES))
@@ -85,11 +88,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parse(arguments)
     if options.verb == "computing":
         failed = measure_computing(options)
+    elif options.verb == "recipes":
+        failed = measure_recipes(options)
     elif options.verb in {None, "pretrained"}:
         table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)
         cells, failed = table.lacking(options.cells), []  # first, so that a missing package is not reported after hours
         if options.verb is None:
-            failed = measure_computing(options)
+            failed = measure_computing(options) + measure_recipes(options)
             measure_tiny_models(options)
         failed += table.measure(cells)
         found = table.results()
@@ -111,6 +116,14 @@ def measure_computing(options: argparse.Namespace) -> list[str]:
     failed = table.measure((RECIPES[name] for name in options.scripts), options.kinds)
     found = table.results()
     print(computing(found), json.dumps(found), sep="\n")
+    return failed
+
+
+def measure_recipes(options: argparse.Namespace) -> list[str]:
+    """Measure and print the table of recipes. Return the names of the cells that have failed."""
+    table = recipes_table.Table((options.folder or machine.ROOT / "build/speed-up/recipes").absolute(), options.small)
+    failed, found = table.measure(options.recipes), table.results()
+    print(recipes(found), json.dumps(found), sep="\n")
     return failed
 
 

@@ -22,7 +22,13 @@ from adpsgd_node.config import JOIN_VARIABLE, child_environment
 from speed_up.computing.cells import Cell, Kind
 from speed_up.processes import kill, wait
 
-ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2]), "TERM": "xterm"}
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "PYTHONPATH": str(Path(__file__).parents[2]),
+    "TERM": "xterm",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+}
+WITH_NODES = (Kind.NODES, Kind.OTHER)
 LOG = "output.log"
 START_LIMIT_S, RUN_LIMIT_S = 300.0, 1800.0
 BYTES = {"kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
@@ -33,21 +39,26 @@ def run(cell: Cell, folder: Path, *, small: bool, bin_folder: Path) -> dict[str,
 
     bin_folder: has the command `adpsgd-node` that nodes are started with.
     """
+    scripts = [cell.script(small=small)] * (1 if cell.kind is Kind.PLAIN else 2)
+    homes = run_scripts(scripts, cell.kind, cell.name, folder, bin_folder)
+    return combined(homes) | (from_terminals([_shown(home) for home in homes]) if cell.kind in WITH_NODES else {})
+
+
+def run_scripts(scripts: list[list[str]], kind: Kind, name: str, folder: Path, bin_folder: Path) -> list[Path]:
+    """Run scripts to their ends, each in a new folder within `folder`, and return these folders. name: of the run."""
     shutil.rmtree(folder, ignore_errors=True)
-    homes = [folder / f"n{number}" for number in range(1 if cell.kind is Kind.PLAIN else 2)]
-    script, ports = cell.script(small=small), free_ports(2)
-    has_nodes = cell.kind in {Kind.NODES, Kind.OTHER}
+    homes, ports = [folder / f"n{number}" for number in range(len(scripts))], free_ports(len(scripts))
     with contextlib.ExitStack() as stack:
         processes: list[subprocess.Popen[bytes]] = []
-        for number, home in enumerate(homes):
+        for number, (home, script) in enumerate(zip(homes, scripts, strict=True)):
             command, variables = [sys.executable, *script], {}
-            if cell.kind is Kind.DDP:
+            if kind is Kind.DDP:
                 variables = {"MASTER_ADDR": HOST, "MASTER_PORT": str(ports[0]), "WORLD_SIZE": "2", "RANK": str(number)}
-                variables["GLOO_SOCKET_IFNAME"] = "lo"
-            elif has_nodes:
+                variables |= {"GLOO_SOCKET_IFNAME": "lo", "LOCAL_RANK": "0"}
+            elif kind in WITH_NODES:
                 # README's two commands. The further options only keep apart two nodes that share a machine.
                 own = [f"--name={home.name}", f"--listen={HOST}:{ports[number]}", f"--http={HOST}:0"]
-                first = ["--invite", "--auto", f"--run={cell.name}"]
+                first = ["--invite", "--auto", f"--run={name}"]
                 command = [str(bin_folder / "adpsgd-node"), "up", *own, *([] if number else first), *script]
                 if number:
                     wait(lambda: bool(_token(homes[0])), START_LIMIT_S, processes, folder)
@@ -55,7 +66,7 @@ def run(cell: Cell, folder: Path, *, small: bool, bin_folder: Path) -> dict[str,
             processes.append(stack.enter_context(_started(command, home, number, variables)))
         if any(process.wait(RUN_LIMIT_S) for process in processes):
             raise RuntimeError(f"a process has failed; its log is in {folder}")
-    return combined(homes) | (from_terminals([_shown(home) for home in homes]) if has_nodes else {})
+    return homes
 
 
 def combined(homes: list[Path]) -> dict[str, Any]:
@@ -101,11 +112,12 @@ def _started(command: list[str], home: Path, core: int, variables: dict[str, str
     """Run a command on one core, and in a terminal, as only there a node shows its token and its live line."""
     home.mkdir(parents=True)
     (home / LOG).touch()
+    cores = sorted(os.sched_getaffinity(0))
     leader, terminal = os.openpty()
     termios.tcsetwinsize(terminal, (40, 200))
     process = subprocess.Popen(
         # A node draws its live line only on its controlling terminal.
-        ["setsid", "--ctty", "taskset", "--cpu-list", str(sorted(os.sched_getaffinity(0))[core]), *command],
+        ["setsid", "--ctty", "taskset", "--cpu-list", str(cores[core % len(cores)]), *command],
         cwd=home,
         env=child_environment(overrides=ENVIRONMENT | variables),
         stdin=terminal,

@@ -1,0 +1,1 @@
+"""Measure recipes with a few hundred large steps, whose micro-batches the nodes divide."""
