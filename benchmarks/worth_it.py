@@ -9,6 +9,7 @@ All machines are equal, have the same link in both directions, and have free pro
 from __future__ import annotations
 
 import argparse
+import math
 from dataclasses import dataclass
 
 from adpsgd_node.core.agreement import stage_count
@@ -18,11 +19,13 @@ from adpsgd_node.core.exchange.encoding import (
     EIGHTH,
     EXACT,
     FINAL_PASSES,
+    QUARTER,
     CodecChoice,
     Encoding,
     EncodingChooser,
 )
 from adpsgd_node.core.exchange.interval import shortest_interval
+from adpsgd_node.core.exchange.rate import is_local
 from adpsgd_node.core.gain import TYPICAL_SIMILARITY, Gain
 from adpsgd_node.ids import NodeId
 
@@ -54,6 +57,10 @@ class Link:
 
     mbps: float
     round_trip_s: float
+
+    @property
+    def local(self) -> bool:
+        return is_local(self.round_trip_s, self.mbps * 1e6 / 8)
 
     def seconds(self, count: float) -> float:
         """Return how long an exchange takes if `count` bytes pass the link meanwhile, in each direction."""
@@ -90,10 +97,11 @@ def chosen_encoding(job: Job, machines: int, link: Link) -> Encoding:
     """Return the encoding that `--codec auto` keeps once it has tried each."""
     chooser, peer = EncodingChooser(CodecChoice.AUTO), NodeId("peer", 0)
     at_once = 1 if machines == 2 else ROLES  # the quantized exchanges of one pair take turns
+    most_bytes = math.inf if link.local else (QUARTER if job.accumulation > 1 else EIGHTH).value_bytes
     for _ in CODINGS:
-        coding = chooser.choose(peer, job.parameters, few_bytes=True)
+        coding = chooser.choose(peer, job.parameters, most_bytes=most_bytes)
         chooser.measured(peer, coding, link.seconds(at_once * coding.value_bytes * job.parameters))
-    return chooser.choose(peer, job.parameters, few_bytes=True)
+    return chooser.choose(peer, job.parameters, most_bytes=most_bytes)
 
 
 def estimate(job: Job, machines: int, link: Link, similarity: float | None = None) -> Estimate:
@@ -104,7 +112,9 @@ def estimate(job: Job, machines: int, link: Link, similarity: float | None = Non
     exchange_bytes = coding.value_bytes * job.parameters
     exchange_s = link.seconds(ROLES * exchange_bytes)
     # In one cycle, a node starts one exchange, and answers one.
-    cycle_s = max(ROLES * shortest_interval(job.parameters, coding.value_bytes) * job.step_s, exchange_s)
+    cycle_s = max(
+        ROLES * shortest_interval(job.parameters, 0 if link.local else coding.value_bytes) * job.step_s, exchange_s
+    )
     interval_steps = cycle_s / ROLES / job.step_s
     seconds = job.steps * job.step_s / Gain.of(machines, machines, similarity, interval_steps).speed_up
     divided = expected(machines, job.accumulation, 1.0, exchange_s / ROLES / job.step_s, similarity)

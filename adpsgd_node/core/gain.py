@@ -35,15 +35,13 @@ import enum
 import functools
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
-from adpsgd_node.core.instability import Oscillation, Stride, Trust, adaptation
+from adpsgd_node.core.instability import MAX_GAIN, SAFE_GAIN, Ceiling, Oscillation, Stride, Trust, adaptation
 from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
-MAX_GAIN = 6.5
-"""Largest gain. With 8, SGD at a high rate on 32 replicas ended 4 % above one machine (`benchmarks/rates`)."""
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 INTERVAL_ADAPTATION = 0.1
@@ -70,13 +68,15 @@ LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
-DIVIDED_LOSS = 0.5
+DIVIDED_LOSS = 0.85
 DIVIDED_DRIFT = 0.55
 """How much of its saving dividing loses if the steps are mere noise: with an exchange in each step, and for each
 further step between two exchanges. Chosen by `benchmarks/rates`."""
 DIVIDED_WARM_UP = 0.06
 DIVIDED_WARM_UP_STEPS = 300
 """What dividing adds to the gain grows in this part of the run, or in so many steps of a node if that is sooner."""
+SAFE_DIVIDED_GAIN = 4.0
+"""Up to this gain, dividing needs no leave from the ceiling, which is very low for weights that begin near 0."""
 LEAST_BATCH = 1e-6
 """The smallest part of the reference batch that a node reports for its steps."""
 MOMENTUM_SPAN = 19.0
@@ -141,6 +141,7 @@ class Gain:
         trust: float = 1.0,
         outer_momentum: bool = True,
         divisor: float = 1.0,
+        limit: float = SAFE_GAIN,
     ) -> Gain:
         """Return the gain.
 
@@ -148,6 +149,7 @@ class Gain:
         trust: the part of the gain above 1 that is used.
         outer_momentum: whether the script's optimizers allow outer momentum.
         divisor: k, if dividing the steps loses nothing.
+        limit: the largest factor.
         """
         if nodes == 1:
             return cls(machines=machines)
@@ -162,7 +164,7 @@ class Gain:
         drift_cost = DRIFT_COST * (1 - 1 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
-        return cls(1 + trust * (min(MAX_GAIN * divisor, max(1.0, factor)) - 1), nodes, machines, outer_part)
+        return cls(1 + trust * (min(limit, max(1.0, factor)) - 1), nodes, machines, outer_part)
 
     def rate_factor(self, done: float) -> float:
         """Return the factor on the script's learning rate when the part `done` of the run is trained."""
@@ -293,19 +295,23 @@ def warmed_up(done: float, steps: int) -> float:
     return min(1.0, max(done / DIVIDED_WARM_UP, steps / DIVIDED_WARM_UP_STEPS))
 
 
-def divided(whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm: float = 1.0) -> Gain:
+def divided(
+    whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm: float = 1.0, limit: float = MAX_GAIN
+) -> Gain:
     """Return the gain of divided steps, which lies between that of `whole` steps and the `ideal` one.
 
     What the nodes' steps do not share moves their models apart, the more the longer the interval. While the steps
     mostly agree, the loss depends on how far the model has moved, and that distance costs little.
 
     noise: `Noise.value`. interval_steps: divided steps between two exchanges. warm: see `warmed_up`.
+    limit: the factor above which dividing adds nothing.
     """
     # Few models lie nearer to their mean, and an exchange removes more of their distance.
-    drift = DIVIDED_DRIFT * (1 - 1 / whole.nodes) ** 2 * (interval_steps - 1)
-    lost = (DIVIDED_LOSS * noise + drift) * noise**2
+    spread = (1 - 1 / whole.nodes) ** 2
+    lost = (DIVIDED_LOSS * spread * noise + DIVIDED_DRIFT * (interval_steps - 1)) * spread * noise**2
     lost = min(1.0, max(lost, _outer_part(interval_steps)))
     added = warm * (1 / (lost / whole.factor + (1 - lost) / ideal.factor) - whole.factor)
+    added = min(added, max(0.0, limit - whole.factor))
     # The cool-down gives up progress to remove noise, which pays only as far as the steps are noise.
     return replace(whole, factor=whole.factor + added, last_factor=1 + added * (1 - noise))
 
@@ -319,6 +325,7 @@ class Estimates:
         self.interval = Interval()
         self.oscillation = Oscillation()
         self.trust = Trust()
+        self.ceiling = Ceiling()
 
     @property
     def backs_off(self) -> bool:
@@ -330,6 +337,7 @@ class Estimates:
         """Add what this node's steps have changed since its last exchange, and its script's last loss."""
         self.oscillation.turned(stride)
         self.trust.stepped(stride, loss)
+        self.ceiling.stepped(stride, calm=not self.backs_off)
 
     def compared(self, cosine: float, steps: float, batches: tuple[float, float] = (1.0, 1.0)) -> None:
         """Add the cosine between this node's change and a partner's.
@@ -356,12 +364,23 @@ class Estimates:
             nodes,
             machines,
             self.similarity.value,
-            steps / divisor,
             oscillation=self.oscillation.value,
             trust=self.trust.value,
             outer_momentum=outer_momentum,
         )
-        return divided(of(), of(divisor=divisor), self.noise.value, steps, warm) if divisor > 1 else of()
+        return self.bounded(of, steps, divisor, warm)
+
+    def bounded(self, of: Callable[..., Gain], steps: float, divisor: float, warm: float = 1.0) -> Gain:
+        """Return the gain below this node's ceiling, for an interval of so many steps and for k.
+
+        of: `Gain.of` with n, m and c.
+        """
+        ceiling = self.ceiling.at(steps, divisor)
+        whole = of(steps / divisor, limit=max(SAFE_GAIN, ceiling))
+        if divisor == 1:
+            return whole
+        ideal = of(steps / divisor, divisor=divisor, limit=MAX_GAIN)
+        return divided(whole, ideal, self.noise.value, steps, warm, max(SAFE_DIVIDED_GAIN, ceiling))
 
 
 class MeanSpeed:

@@ -7,6 +7,9 @@ makes the swing larger. `Oscillation` measures that part of the steps. It is the
 the nodes do not share, as each has its own model.
 
 `Trust` is for what that measure misses or sees too late: it falls when the steps or the loss jump.
+
+`Ceiling` is for a harm without any such sign. Between two exchanges, each model moves alone at the raised rate, however
+many nodes there are. If the models then lie too far apart, their gradients say little about the mean of the models.
 """
 
 from __future__ import annotations
@@ -30,6 +33,18 @@ JUMP_WARM_UP = 10
 """Part of the way by which that average moves toward each value, and the values that it needs before it counts."""
 RECOVERY_STEPS = 1000
 """Steps in which `Trust` grows from 0 to 1, and in which a swing in one direction is forgotten."""
+SAFE_GAIN = 6.5
+"""The gain that a node accepts on its peers' word. With 8, SGD at a high rate ended 4 % above one machine."""
+MAX_GAIN = 128.0
+"""Largest gain, whatever a node observes."""
+MAX_REACH = 0.03
+"""Part of the weights' size by which a large gain may move a model between two exchanges (`benchmarks/rates`)."""
+REACH_ADAPTATION = 0.2
+"""Part of the way by which the mean reach moves toward the latest one. It must keep up with a script's warm-up."""
+DOUBLING_STEPS = 8
+"""Steps without oscillation or jumps in which the ceiling may double."""
+STRIDE_GROWTH = 0.75
+"""A change grows with the number of its steps if they agree, and with the root of that number if they are noise."""
 
 
 def adaptation(steps: float) -> float:
@@ -46,6 +61,8 @@ class Stride:
     """The norm of the change, divided by the learning rate."""
     turn: float
     """The cosine between this change and the node's change before it."""
+    reach: float = math.inf
+    """The change relative to the size of the weights, as it would be with whole steps at a gain of 1."""
 
 
 class Oscillation:
@@ -111,9 +128,33 @@ class Trust:
     def stepped(self, stride: Stride, loss: float) -> None:
         """Add one of this node's own changes, and the loss that its script has logged last; NaN if there is none."""
         self.value = min(1.0, self.value + stride.steps / RECOVERY_STEPS)
-        # A change grows with the number of its steps if they agree, and with the root of that number if they are noise.
-        if self._lengths.add(stride.length / stride.steps**0.75):
+        if self._lengths.add(stride.length / stride.steps**STRIDE_GROWTH):
             self.value, self.cause = self.value / 2, "steps"
         if loss != self._loss and self._losses.add(loss):  # scripts log their loss less often than nodes exchange
             self.value, self.cause = self.value / 2, "loss"
         self._loss = loss
+
+
+class Ceiling:
+    """The largest gain that one node's own steps allow. Nothing that a peer reports can raise it."""
+
+    def __init__(self) -> None:
+        self.most = MAX_GAIN
+        """What the versions of the run's nodes allow."""
+        self._reach = 0.0
+        """The mean `Stride.reach` of a single step; 0 before the first."""
+        self._grown = SAFE_GAIN
+
+    def stepped(self, stride: Stride, *, calm: bool) -> None:
+        """Add one of this node's own changes. calm: whether the node sees neither oscillation nor jumps."""
+        if not 0 < stride.reach < math.inf:
+            return
+        reach = stride.reach / stride.steps**STRIDE_GROWTH
+        self._reach += (REACH_ADAPTATION if self._reach else 1.0) * (reach - self._reach)
+        growth = 2 ** min(1.0, stride.steps / DOUBLING_STEPS)
+        self._grown = min(MAX_GAIN, self._grown * growth) if calm else SAFE_GAIN
+
+    def at(self, interval_steps: float, divisor: float = 1.0) -> float:
+        """Return the ceiling for so many steps between two exchanges, each with 1 / `divisor` of the micro-batches."""
+        reach = self._reach * math.pow(interval_steps, STRIDE_GROWTH) / math.sqrt(divisor)
+        return min(self.most, self._grown, MAX_REACH / reach if reach else math.inf)

@@ -43,6 +43,7 @@ _MEMBER = form(
     votes_end=unsent(0),
     relays=unsent(False),
     relays_results=unsent(False),
+    has_ceiling=unsent(False),
 )
 
 _WITHIN = only("timeout_s", TIMEOUT)
@@ -163,10 +164,14 @@ class Worth:
     part: int = 0
     accumulation: int = 0
     """The micro-batches in this node's steps, and in the script's; both 0 if the node makes whole steps."""
+    saturated: bool = False
+    """Whether a further machine would add little."""
 
     def __str__(self) -> str:
         part = f", {self.part} of {self.accumulation} micro-batches a step" if self.part else ""
-        return f"{self.clock_speed_up or self.speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}{part}"
+        further = "; a further machine would add little" if self.saturated else ""
+        speed_up = self.clock_speed_up or self.speed_up
+        return f"{speed_up:.1f} times as fast as one machine, gain {self.gain:.1f}{part}{further}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

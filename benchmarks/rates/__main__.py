@@ -14,6 +14,7 @@ import argparse
 import json
 from pathlib import Path
 
+import machine
 import torch
 
 from rates.divide import STEPS, divisions
@@ -38,7 +39,7 @@ def main() -> None:
     of_interval.add_argument("--costs", type=float, nargs="+", default=[0.05, 2.0], help="of an exchange, in steps")
     of_interval.add_argument("--batches", type=int, default=4096, help="of one machine")
     of_divide = verbs.add_parser("divide")
-    of_divide.add_argument("--folder", type=Path, default=Path("build/rates-divide"), help="keeps the results")
+    of_divide.add_argument("--folder", type=Path, help="keeps the results; default: one for the commit in build")
     of_divide.add_argument("--cells", default="", metavar="REGEX", help="as in 'SGD scratch best 4 equal'")
     of_divide.add_argument("--whole", action=argparse.BooleanOptionalAction, default=True, help="also whole steps")
     of_divide.add_argument("--batches", type=int, default=max(STEPS), help="steps of one machine, at most")
@@ -50,7 +51,8 @@ def main() -> None:
     elif options.verb == "rare":
         print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
     elif options.verb == "divide":
-        rows = divisions(options.folder, options.cells, whole=options.whole, most_steps=options.batches)
+        folder = options.folder or machine.ROOT / "build/rates-divide" / machine.commit()
+        rows = divisions(folder, options.cells, whole=options.whole, most_steps=options.batches)
         print(json.dumps({"rows": list(rows)}))
     else:
         print(json.dumps({"rows": list(intervals(options.widths, options.replicas, options.costs, options.batches))}))

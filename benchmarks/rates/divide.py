@@ -22,8 +22,8 @@ from torch import Tensor
 from rates.model import Model
 from rates.rare import Case, train
 
-BEST_RATES = {"AdamW": (0.008, 0.012), "SGD": (0.32, 0.16), "Muon": (0.016, 0.016)}
-"""One machine's best rates among those tried: from scratch, and in fine-tuning. Only AdamW's are bracketed."""
+BEST_RATES = {"AdamW": (0.008, 0.012), "SGD": (0.32, 0.32), "Muon": (0.064, 0.032)}
+"""One machine's best rates, from scratch and in fine-tuning: a higher and a lower rate were worse."""
 STEPS = (800, 300)
 """One machine's steps, in the same order."""
 ONE_MACHINE = Case(speeds=(1,), cost=0.0, accumulation=8, batches=STEPS[0], rate=BEST_RATES["AdamW"][0])
@@ -39,12 +39,9 @@ def cells() -> Iterator[tuple[str, Case]]:
         case = replace(ONE_MACHINE, optimizer=optimizer, fine_tuning=tunes, batches=STEPS[tunes], rate=rate)
         case = replace(case, speeds=(1,) * count, divide=True)
         yield f"{title} equal", case
-        if best and tunes and optimizer == "AdamW":
-            yield f"{title} interval-4", replace(case, interval=4)
         if count == 4 and (best or optimizer == "AdamW"):
             yield f"{title} unequal", replace(case, speeds=(1, 1, 0.5, 0.25))
-            for steps in (4, 50):  # whole steps that an exchange takes
-                yield f"{title} link-{steps}", replace(case, cost=None, exchange_steps=steps)
+            yield f"{title} link-50", replace(case, cost=None, exchange_steps=50)
 
 
 class Store:

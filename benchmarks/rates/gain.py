@@ -65,7 +65,7 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
             _exchange(live, weights, moved, partners)
         update = update_of(optimizer, model, weights, gradients, (first, second), step)
         before, moved = moved, update[..., sampled].clone()
-        _watch(live, before, moved, losses.detach())
+        _watch(live, before, moved, weights[..., sampled], losses.detach())
         gains = [[one.gain(replicas, replicas) for one in run.estimates] for run in live]
         rates = [
             [run.rate * schedule(run.done) * one.rate_factor(run.done) for one in own]
@@ -84,12 +84,14 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
             live = [live[place] for place in keep]
 
 
-def _watch(runs: Sequence[Run], before: Tensor, moved: Tensor, losses: Tensor) -> None:
+def _watch(runs: Sequence[Run], before: Tensor, moved: Tensor, weights: Tensor, losses: Tensor) -> None:
     """Show each replica's estimates its last two steps and its loss, from which the gain backs off."""
     turns = functional.cosine_similarity(moved, before, dim=-1, eps=1e-20).nan_to_num(0)
-    found = zip(*(each.flatten().tolist() for each in (moved.norm(dim=-1), turns, losses)), strict=True)
-    for one, (length, turn, loss) in zip((one for run in runs for one in run.estimates), found, strict=True):
-        one.stepped(Stride(steps=1, length=length, turn=turn), loss)
+    rates, lengths = torch.tensor([[run.rate * schedule(run.done)] for run in runs]), moved.norm(dim=-1)
+    reaches = rates * lengths * moved.shape[-1] ** 0.5 / weights.abs().sum(-1)  # as `own_change.relative_size`
+    found = zip(*(each.flatten().tolist() for each in (lengths, turns, reaches, losses)), strict=True)
+    for one, (length, turn, reach, loss) in zip((one for run in runs for one in run.estimates), found, strict=True):
+        one.stepped(Stride(steps=1, length=length, turn=turn, reach=reach), loss)
 
 
 def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: random.Random) -> None:

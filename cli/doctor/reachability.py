@@ -19,8 +19,9 @@ from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
 from adpsgd_node.core.division import expected
-from adpsgd_node.core.exchange.encoding import CODINGS, EncodingChooser, bytes_per_value
+from adpsgd_node.core.exchange.encoding import CODINGS, EIGHTH, EncodingChooser, bytes_per_value
 from adpsgd_node.core.exchange.interval import shortest_interval
+from adpsgd_node.core.exchange.rate import is_local
 from adpsgd_node.core.gain import FREQUENT_STEPS, TYPICAL_SIMILARITY, Gain
 from adpsgd_node.daemon.config.settings import AlgorithmName, ExchangeConfig, NodeConfig, PairingName
 from adpsgd_node.daemon.membership.own_address import advertised_address
@@ -84,10 +85,12 @@ def check_sizing(
     # Most nodes answer as many exchanges as they start, and both kinds share the link.
     roles = 1 if config.network.outbound_only or exchange.pairing is PairingName.BIPARTITE else 2
     own_bytes_per_s = min(bytes_per_s, exchange.max_bandwidth or math.inf) / roles
-    seconds, value_bytes = _usual_exchange(config, elements, own_bytes_per_s, round_trip_s)
+    has_budget = not exchange.exchanges_per_step and (exchange.metered or not is_local(round_trip_s, own_bytes_per_s))
+    most_bytes = EIGHTH.value_bytes if has_budget else math.inf
+    seconds, value_bytes = _usual_exchange(config, elements, own_bytes_per_s, round_trip_s, most_bytes)
     models = roles * exchange.exchange_fraction  # averaged for each exchange that this node starts
     link_s, least_steps = seconds / models, 1 / ((exchange.exchanges_per_step or 1.0) * models)
-    chosen_steps = 0.0 if exchange.exchanges_per_step else shortest_interval(elements, value_bytes)
+    chosen_steps = shortest_interval(elements, value_bytes) if has_budget else 0.0
     steps = max(least_steps, chosen_steps, link_s / step_s if step_s else 0.0)
     if step_s:
         often = "in every step" if steps <= 1 else f"every {steps:.{1 if steps < 10 else 0}f} steps"
@@ -116,12 +119,14 @@ def check_sizing(
     return CheckResult(SIZING, Severity.FINE, fact)
 
 
-def _usual_exchange(config: NodeConfig, elements: int, bytes_per_s: float, round_trip_s: float) -> tuple[float, float]:
+def _usual_exchange(
+    config: NodeConfig, elements: int, bytes_per_s: float, round_trip_s: float, most_bytes: float
+) -> tuple[float, float]:
     """Return the seconds of an exchange and its bytes for each value, once the node has tried each encoding."""
     exchange = config.exchange
     chooser, peer = EncodingChooser(exchange.codec), NodeId(config.name, 0)
     for _ in CODINGS:
-        coding = chooser.choose(peer, elements, few_bytes=not exchange.exchanges_per_step)
+        coding = chooser.choose(peer, elements, most_bytes=most_bytes)
         # clipped exchanges send no quantized values
         value_bytes = coding.whole_bytes if exchange.clip_exchange else coding.value_bytes
         seconds = (

@@ -25,8 +25,8 @@ from adpsgd_node.recent import RecentDict
 SMALL_ELEMENTS = 1 << 18
 """Up to this size (1 MiB), all bits of each value are sent: the bytes cost less than the rest of an exchange."""
 SLOW_S = 0.5
-"""Four bits a value are used only with peers with which eight take longer than this. Over such a link, nodes that send
-as many bytes in twice as many exchanges learn more."""
+"""Unless a budget asks for them, four bits a value are used only with peers with which eight take longer than this.
+Over such a link, nodes that send as many bytes in twice as many exchanges learn more."""
 SURELY_SLOW_S = 1.0
 """If an exchange with four bits takes longer, more bits are not tried at first. Up to this time, the cause may be a
 busy processor, as such an exchange has many small pieces."""
@@ -131,19 +131,21 @@ class EncodingChooser:
         """Mean seconds of an exchange with any peer, for encodings that were not measured with the peer itself. Over a
         slow link, measuring each encoding with each peer would take too long."""
 
-    def choose(self, peer: NodeId, elements: int, *, few_bytes: bool = False) -> Encoding:
+    def choose(self, peer: NodeId, elements: int, *, most_bytes: float = math.inf) -> Encoding:
         """Return the encoding of the next exchange with `peer`.
 
         elements: number of values in the model.
-        few_bytes: send at most 8 bits a value, even if 16 are faster.
+        most_bytes: the budget for each value, which holds even if more bits are faster.
         """
         if self._asked is not None:  # the user has chosen one
             return self._asked
         if elements <= SMALL_ELEMENTS:
             return EXACT
         seconds = self._seconds(peer, elements)
-        if EIGHTH not in seconds:  # it shows at the least cost whether the link is slow
+        # Four bits come first, as they show at the least cost whether the link is slow.
+        if EIGHTH not in seconds or most_bytes < QUARTER.value_bytes:
             return EIGHTH
+        few_bytes = most_bytes < HALF.value_bytes
         for coding in (QUARTER,) if few_bytes else (HALF, QUARTER):  # measure each of them once
             if coding not in seconds:
                 return coding

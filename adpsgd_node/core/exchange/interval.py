@@ -18,7 +18,7 @@ import random
 from dataclasses import dataclass
 
 from adpsgd_node.core.exchange.encoding import SMALL_ELEMENTS
-from adpsgd_node.core.gain import MOMENTUM_STEPS, Estimates, Gain, divided
+from adpsgd_node.core.gain import MOMENTUM_STEPS, SAFE_DIVIDED_GAIN, Estimates, Gain
 from adpsgd_node.core.gain_limit import RuledOut
 
 INTERVALS = (1.0, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0)
@@ -28,9 +28,10 @@ ABOUT_EQUAL = 0.99
 SIMILARITY_GROWTH = 1 / 3
 """For a similarity c, c / (1 - c) grows with about this power of the interval, as the noise of many steps partly
 cancels. Measured with `benchmarks/rates`."""
-LEAST_FOR_LARGE = 4.0
-"""Shortest interval for a model of more than `SMALL_ELEMENTS`; half of that in int4. Both send 0.25 bytes for each
-parameter and step."""
+ABOVE_CEILING = 0.25
+"""For many nodes, a choice whose gain is x times the ceiling counts as x to this power times slower."""
+BYTE_BUDGET = 0.25
+"""Bytes for each parameter and step that a model of more than `SMALL_ELEMENTS` sends beyond the local network."""
 WARM_UP_STEPS = 100
 """The gain grows in about so many steps. A rate that becomes too high then must be noticed at once."""
 EARLY_PART = 1 / 25
@@ -74,7 +75,9 @@ class Situation:
     elements: int = 0
     """Number of values in the model."""
     value_bytes: float = 1.0
-    """Bytes that exchanges send for each value."""
+    """The fewest bytes for each value that an exchange sends beyond the local network, as a mean over the peers."""
+    metered: bool = False
+    """Whether the budget of bytes also holds for divided steps."""
     ruled_out: RuledOut = RuledOut.NOTHING
     divisor: float = 1.0
     """k: this node's steps have 1/k of the script's micro-batches (`core/division.py`)."""
@@ -82,8 +85,9 @@ class Situation:
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
     """Return the steps that should lie between two exchanges of the same parameters: from 1 to 20."""
-    # Rare exchanges cost divided steps much more than whole ones, so only time limits them there, and not bytes.
-    shortest = shortest_interval(situation.elements, situation.value_bytes) if situation.divisor == 1 else INTERVALS[0]
+    # Rare exchanges cost divided steps much more than whole ones, so by default only time limits them there.
+    has_budget = situation.divisor == 1 or situation.metered
+    shortest = shortest_interval(situation.elements, situation.value_bytes) if has_budget else INTERVALS[0]
     longest = max(shortest, _longest(situation, estimates))
     speeds = {steps: speed_at(situation, estimates, steps) for steps in INTERVALS if shortest <= steps <= longest}
     good = ABOUT_EQUAL * max(speeds.values())
@@ -92,7 +96,8 @@ def best_interval(situation: Situation, estimates: Estimates) -> float:
 
 def shortest_interval(elements: int, value_bytes: float) -> float:
     """Return the shortest interval that a node chooses for a model of so many values, each sent in so many bytes."""
-    return LEAST_FOR_LARGE * min(1.0, value_bytes) if elements > SMALL_ELEMENTS else INTERVALS[0]
+    least = min(1.0, value_bytes) / BYTE_BUDGET if elements > SMALL_ELEMENTS else 0.0
+    return min(INTERVALS, key=lambda steps: abs(steps - least))
 
 
 def similarity_at(similarity: float, factor: float) -> float:
@@ -104,9 +109,12 @@ def similarity_at(similarity: float, factor: float) -> float:
 def speed_at(situation: Situation, estimates: Estimates, steps: float) -> float:
     """Return how many times as fast as one machine the run would advance with an interval of so many steps."""
     similarity = similarity_at(estimates.similarity.value, steps / estimates.interval.steps)
-    of = functools.partial(Gain.of, situation.nodes, situation.machines, similarity, steps / situation.divisor)
-    gain = divided(of(), of(divisor=situation.divisor), estimates.noise.value, steps) if situation.divisor > 1 else of()
-    return gain.speed_up / (1 + situation.cost / steps)
+    of = functools.partial(Gain.of, situation.nodes, situation.machines, similarity)
+    gain = estimates.bounded(of, steps, situation.divisor)
+    # A low ceiling does not lower the gain below the safe one, so all choices may promise the same speed. But those
+    # that let the models drift further apart raise the loss.
+    ceiling = estimates.ceiling.at(steps, situation.divisor) if situation.nodes > SAFE_DIVIDED_GAIN else math.inf
+    return gain.speed_up * math.pow(min(1.0, ceiling / gain.factor), ABOVE_CEILING) / (1 + situation.cost / steps)
 
 
 def _longest(situation: Situation, estimates: Estimates) -> float:

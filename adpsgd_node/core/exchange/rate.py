@@ -46,6 +46,10 @@ SLOW_BYTES_PER_S = 10e6
 """A slower peer counts as slow. If such a link is full, TCP waits ever longer before it repeats lost data."""
 FAST_BYTES_PER_S = 40e6
 """With a peer of this speed, answers come so soon that a small window keeps the link busy."""
+LOCAL_ACCEPT_S = 0.010
+LOCAL_BYTES_PER_S = 5e6
+"""A peer is on the local network once it has accepted an exchange so soon, and has made one so fast. Both figures
+include the work of the two daemons, so the link itself is much better."""
 LARGER_WINDOW = 4
 """Factor by which the window is larger with other peers. At 100 Mbit/s, a round trip of 80 ms and 0.1 % loss, an
 exchange then takes a third less time."""
@@ -76,6 +80,11 @@ class Deadlines:
     """From `Open` to the end."""
 
 
+def is_local(round_trip_s: float, bytes_per_s: float) -> bool:
+    """Return whether a link with these figures counts as a local network."""
+    return round_trip_s <= LOCAL_ACCEPT_S and bytes_per_s >= LOCAL_BYTES_PER_S
+
+
 class _Smoothed:
     """A running mean and mean deviation; `None` before the first sample."""
 
@@ -104,6 +113,7 @@ class PeerRate:
         """The shortest wait for the peer's `Accept`."""
         self.accepts_at_once = False
         """Whether the peer's latest `Accept` came about as soon as the link allows."""
+        self._best_bytes_per_s = 0.0
         self._doublings = 0
         self.last_message = -math.inf
         """When the last message of an exchange came; -inf: none did, or the last exchange broke."""
@@ -127,6 +137,7 @@ class PeerRate:
         self._doublings = 0
         if count > 0:
             self._seconds_per_byte.add(seconds / count)
+            self._best_bytes_per_s = max(self._best_bytes_per_s, count / seconds if seconds else math.inf)
 
     def timed_out(self) -> None:
         """Record a missed deadline: the next ones are twice as long."""
@@ -156,6 +167,11 @@ class PeerRate:
     def slow(self) -> bool:
         """Whether the peer is known to be slower than `SLOW_BYTES_PER_S`."""
         return self.known and not self._is_fast(SLOW_BYTES_PER_S)
+
+    @property
+    def local(self) -> bool:
+        """Whether the peer is on the local network. The best times count, as busy processors lengthen the others."""
+        return is_local(self._round_trip_s, self._best_bytes_per_s)
 
     def _is_fast(self, bytes_per_s: float) -> bool:
         """Return whether the peer is known to have at least this speed."""

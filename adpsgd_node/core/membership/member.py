@@ -66,6 +66,8 @@ class Member:
     """
     relays_results: bool = False
     """Whether it also uses relayed calls for the best model and for exports."""
+    has_ceiling: bool = False
+    """Whether its version lets the gain rise as far as its own steps allow, and not only to a fixed limit."""
 
     @property
     def name(self) -> str:
@@ -103,6 +105,6 @@ def supersedes(claim: Member, known: Member) -> bool:
     return claim.state > known.state
 
 
-def _latest_fields(member: Member) -> tuple[bytes, int, bool, bool]:
+def _latest_fields(member: Member) -> tuple[bytes, int, bool, bool, bool]:
     """Return the fields that earlier versions do not know."""
-    return member.compared, member.votes_end, member.relays, member.relays_results
+    return member.compared, member.votes_end, member.relays, member.relays_results, member.has_ceiling

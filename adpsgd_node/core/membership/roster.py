@@ -87,6 +87,7 @@ class Roster:
             outbound_only=identity.outbound_only,
             relays=True,
             relays_results=True,
+            has_ceiling=True,
         )
         self.report: SelfReport | None = None
         """What this node reports about itself to people."""

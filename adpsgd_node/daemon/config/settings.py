@@ -223,8 +223,9 @@ class ExchangeConfig:
     codec: CodecChoice = CodecChoice.AUTO
     """Number format of the exchanges that this node starts during training: `fp32`; `bf16`, half the bytes; `int8` or
     `int4`, a quarter or an eighth, but `bf16` while the distance is unknown; `auto`: the faster of `bf16` and `int8`
-    with each peer, `int4` at first and where `int8` is slow, `fp32` for models of up to 1 MiB; never `bf16` by choice
-    if the node chooses how often it exchanges. `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
+    with each peer, `int4` at first and where `int8` is slow, `fp32` for models of up to 1 MiB. Beyond the local
+    network, a node that chooses how often it exchanges sends `int8`, or `int4` more often than every fourth step.
+    `a-psgd` refuses `int8` and `int4`, and takes `auto` as `fp32`."""
     chunk_bytes: Bytes = 1 << 20
     """Size of the chunks in which the model is sent, as fp32 bytes: 4 KiB to 16 MiB, a multiple of 4096; the same on
     every node."""
@@ -249,6 +250,9 @@ class ExchangeConfig:
     """Limit of the bytes per second that this node sends to all others together, 256 KiB or more; 0: no limit. Small
     control messages, such as pings, do not count. Not for `allreduce`. `adpsgd-node set` changes it while the node
     runs."""
+    metered: bool = False
+    """Traffic costs money even on a fast and near network, as between a cloud's zones. If the node chooses how often it
+    exchanges, a model of more than 1 MiB then sends about 0.25 bytes for each parameter and step, or less."""
     clip_exchange: Share = 0.0
     """Limit R of the change in one exchange, 0 to 1: a chunk moves by at most R/2 times the smaller of its norms on the
     two nodes; 0: no limit. It does not limit the steps of `a-psgd` and `allreduce`."""

@@ -217,6 +217,10 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Return the event-loop time of a peer's last message in an exchange; -inf: there is none, or it broke off."""
         return self._rates.last_message(peer)
 
+    def is_local(self, peer: NodeId) -> bool:
+        """Return whether exchanges have shown that a peer is on the local network."""
+        return self._rates.of(peer).local
+
     def peer_dead(self, peer: NodeId) -> None:
         """Break the running exchanges with a member that counts as dead."""
         for stream in list(self._streams.get(peer, ())):

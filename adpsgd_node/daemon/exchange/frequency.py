@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 
 from adpsgd_node.core.division import Offer, best_part
 from adpsgd_node.core.exchange.interval import Countdown, ScriptCost, Situation, Spent, best_interval
 from adpsgd_node.daemon.config.settings import ExchangeConfig
+from adpsgd_node.daemon.exchange.traffic import Traffic
 from adpsgd_node.daemon.gain.meter import GainMeter
 
 
@@ -27,8 +29,7 @@ class Frequency:
         self._fraction = config.exchange_fraction
         self.at_once = max(1.0, self._asked or 1.0)
         """Exchanges to start each time that the countdown ends."""
-        self.value_bytes = 1.0
-        """Bytes for each value in the latest exchange that this node has started."""
+        self._traffic = Traffic(config)
         self._meter = meter
         self._lost_s = lost_s
         self._countdown = Countdown(rng)
@@ -68,7 +69,14 @@ class Frequency:
         if self.chosen:
             self._countdown.answered()
 
-    def averaged(self, elements: int) -> None:
+    def allowance(self, *, local: bool) -> float:
+        """Return the bytes for each value that the exchange which starts may send. local: where its peer is."""
+        if self._meter is None or not self.chosen:
+            return math.inf
+        interval = self._countdown.interval / self._fraction
+        return self._traffic.allowance(interval, local=local, divided=self._meter.divisor > 1)
+
+    def averaged(self, elements: int, bytes_sent: int = 0) -> None:
         """Record an exchange of either role, and choose the interval. elements: number of values in the model."""
         if self._meter is None or self._asked is not None:
             return
@@ -77,6 +85,7 @@ class Frequency:
             return
         self._exchanges += self._fraction
         now, self._elements = asyncio.get_running_loop().time(), elements
+        self._traffic.sent(bytes_sent, now, self._steps, elements)
         self._cost.update(Spent(seconds=now, lost_s=self._lost_s(), steps=self._steps, exchanges=self._exchanges))
         self._countdown.interval = max(1.0, self._fraction * best_interval(self._situation(), self._meter.estimates))
 
@@ -96,7 +105,8 @@ class Frequency:
             cost=self._cost.steps,
             steps=self._steps,
             elements=self._elements,
-            value_bytes=self.value_bytes,
+            value_bytes=self._traffic.value_bytes(self._elements),
+            metered=self._traffic.metered,
             ruled_out=self._meter.ruled_out,
             divisor=self._meter.divisor,
         )

@@ -320,7 +320,7 @@ class GossipDriver:
         if report.moved:
             self.ending.averaged(report)
         if report.moved and self.activity is Activity.STEPPING:
-            self.frequency.averaged(self._engine.elements)
+            self.frequency.averaged(self._engine.elements, report.bytes_sent)
         if report.role is Role.RESPONDER and report.outcome is Outcome.PARTIAL:
             self._schedule.parameters_refused(report.peer.name)
 
@@ -408,8 +408,8 @@ class GossipDriver:
             if self._present is Activity.SETTLING:
                 coding, fraction = self.final_encoding(member.id, self.ending.in_a_row(member.id)), 1.0
             else:
-                coding = self._codings.choose(member.id, self._engine.elements, few_bytes=self.frequency.chosen)
-                fraction, self.frequency.value_bytes = self._fraction, coding.value_bytes
+                allowed, fraction = self.frequency.allowance(local=self._engine.is_local(member.id)), self._fraction
+                coding = self._codings.choose(member.id, self._engine.elements, most_bytes=allowed)
             report = await self._engine.initiate(member.id, address, coding, fraction=fraction)
             if report.outcome is Outcome.COMPLETE:
                 self._codings.measured(member.id, coding, report.transfer_s)

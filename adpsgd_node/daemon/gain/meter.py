@@ -20,6 +20,7 @@ from adpsgd_node.core.gain import (
     warmed_up,
 )
 from adpsgd_node.core.gain_limit import RuledOut, limited
+from adpsgd_node.core.instability import MAX_GAIN, SAFE_GAIN
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run_state import Run
@@ -95,14 +96,26 @@ class GainMeter:
         if now - self._counted_at >= max(COUNT_EVERY_S, COUNT_S_PER_MEMBER * self._nodes):
             holders = [member for member in swim.live() if member.phase in HOLDING]
             self.all_choose_interval = all(member.chooses_interval for member in holders)
+            self.estimates.ceiling.most = MAX_GAIN if all(member.has_ceiling for member in holders) else SAFE_GAIN
             entries = (swim.progress.of(member.id) for member in holders)
             self._participants.update(now, entries, self._reference_batch, divides=self.divides)
             self._nodes, machines = self._participants.count(now)
             self._counted, self._counted_at = self._nodes if self._nodes > 1 else max(1, len(holders)), now
             self._speed.measure(machines / self._counted, self._own_step())
-        machines = max(1.0, self._speed.value * self._counted)
-        outer, warm = RuledOut.OUTER_MOMENTUM not in self.ruled_out, self._warm() if self.divisor > 1 else 0.0
-        gain = self.estimates.gain(self._nodes, machines, outer_momentum=outer, divisor=self.divisor, warm=warm)
+        return self._gain_of(self._nodes, max(1.0, self._speed.value * self._counted), self.divisor)
+
+    def next_machine(self, accumulation: int) -> float:
+        """Return what one more machine as fast as the fastest would add to the speed-up.
+
+        accumulation: the number of parts into which the script's steps can be divided.
+        """
+        gain = self.gain()
+        divisor = min(max(1, accumulation), self.divisor * (1 + 1 / gain.machines)) if self.divisor > 1 else 1.0
+        return self._gain_of(gain.nodes + 1, gain.machines + 1, divisor).speed_up - gain.speed_up
+
+    def _gain_of(self, nodes: int, machines: float, divisor: float) -> Gain:
+        outer, warm = RuledOut.OUTER_MOMENTUM not in self.ruled_out, self._warm() if divisor > 1 else 0.0
+        gain = self.estimates.gain(nodes, machines, outer_momentum=outer, divisor=divisor, warm=warm)
         return limited(gain, self.ruled_out)
 
     def signal(self, chunks: range) -> GainSignal:

@@ -102,7 +102,9 @@ class OwnChange:
             part = (header.own_part or 1) / (header.accumulation or 1)
             rate = (header.learning_rate or 1.0) * (header.rate_factor or 1.0) * part**0.75
             length, turn = float(np.linalg.norm(change)) / rate, _cosine(change, before) or 0.0
-            self._stride = Stride(steps=self.interval_steps, length=length, turn=turn)
+            weights = np.concatenate([sample.start for sample in exchanged.values()])
+            reach = relative_size(change, weights) / (header.rate_factor or 1.0) / part**0.5
+            self._stride = Stride(steps=self.interval_steps, length=length, turn=turn, reach=reach)
         return np.rint(change / largest * 127).astype(np.int8).tobytes()
 
     def take_stride(self) -> Stride | None:
@@ -119,6 +121,15 @@ class OwnChange:
 def _changes(samples: Iterable[_Sample]) -> NDArray[np.float64]:
     """Return the latest changes of these chunks as one vector, in a type in which their squares cannot overflow."""
     return np.concatenate([sample.change for sample in samples] or [np.zeros(1, np.float32)], dtype=np.float64)
+
+
+def relative_size(change: NDArray[np.float64], weights: NDArray[np.float64]) -> float:
+    """Return the root mean square of a change, divided by the mean absolute value of the weights.
+
+    The root mean square of the weights would mostly be that of a few large ones, such as those of LayerNorm.
+    """
+    size = float(np.abs(weights).sum())
+    return float(np.sqrt(np.dot(change, change) * len(change))) / size if size else np.inf
 
 
 def sampled_parameters(layout: Layout) -> dict[int, NDArray[np.intp]]:

@@ -235,7 +235,14 @@ class StatusReporter:
             return None
         gain, on_clock = node.gain(), self.speed_up.present
         on_clock = 0.0 if math.isnan(on_clock) else on_clock
-        return Worth(gain.factor, gain.speed_up, node.run_store.fraction, on_clock, *node.session.divider.shown)
+        return Worth(
+            gain.factor,
+            gain.speed_up,
+            node.run_store.fraction,
+            on_clock,
+            *node.session.divider.shown,
+            self.speed_up.saturated,
+        )
 
     def _averaging(self) -> str:
         """Return how often this node averages while it trains, what that costs, and what sets the pace."""

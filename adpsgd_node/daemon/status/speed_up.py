@@ -30,6 +30,10 @@ LOW_FOR_STEPS = 300
 """Either must also last for so many steps, as the gain needs about 100 steps to grow."""
 ENOUGH_MACHINES = 1.7
 """Machines, in units of the fastest one, from which a low speed-up is not explained by their unequal speed."""
+LITTLE = 0.2
+"""A further machine adds little if it adds less than this to the speed-up."""
+LITTLE_FROM_NODES = 3
+"""With fewer nodes, the warning of a low speed-up says the same."""
 
 
 class _Lasting:
@@ -59,7 +63,10 @@ class SpeedUp:
         """Time that the script alone would have needed for the run's progress in `_training_s`."""
         self._had_company = False
         self._slower, self._low = _Lasting(SLOWER_FOR_S), _Lasting(LOW_FOR_S)
-        self._reported_slower = self._reported_low = False
+        self._reported_slower = self._reported_low = self._reported_saturated = False
+        self._little = _Lasting(SLOWER_FOR_S)
+        self.saturated = False
+        """Whether a further machine would have added little for some time."""
         self._latest_cause = ""
         """Why the speed-up was not higher when several nodes last trained."""
         self._log = EventLog("node")
@@ -98,6 +105,7 @@ class SpeedUp:
             self._alone_s += span_s * (1.0 if header.busy and step == self._step else self.present)
             self._step = step
             self._watch(now, step)
+            self._watch_saturation(now, step, 1 if header.keeps_whole else header.accumulation)
 
     def summary(self) -> str:
         """Return a sentence on the speed-up of the whole run, with the cause if it was slower; empty if not known."""
@@ -141,6 +149,18 @@ class SpeedUp:
                 "others. `adpsgd-node explain` says why"
                 if gain.nodes == 1
                 else f"{gain.nodes} nodes train only {speed_up:.1f} times as fast as one. {self._latest_cause}"
+            )
+
+    def _watch_saturation(self, now: float, step: int, accumulation: int) -> None:
+        """Find out whether a further machine would add little, and log that once."""
+        nodes, meter = self._node.gain().nodes, self._node.session.gain_meter
+        little = nodes >= LITTLE_FROM_NODES and meter.has_compared and meter.next_machine(accumulation) < LITTLE
+        self.saturated = self._little.update(now, step, holds=little)
+        if self.saturated and not self._reported_saturated:
+            self._reported_saturated = True
+            self._log.notice(
+                f"a further machine would add little at present: {nodes} nodes train {self.present:.1f} times as fast "
+                f"as one, and one more would add less than {LITTLE} to that"
             )
 
     def _cause(self) -> str:

@@ -142,7 +142,7 @@ def _progress(plain: Any) -> ScriptProgress:
 
 _WORTH = ("gain", "speed_up", "fraction")
 """The keys of `worth`. Earlier versions refuse a status that has any other there."""
-_BESIDE_WORTH = ("clock_speed_up", "part", "accumulation")
+_BESIDE_WORTH = ("clock_speed_up", "part", "accumulation", "saturated")
 _NAN_IS_NULL = ("samples_per_s", "loss", "accuracy", "consensus_distance", "checkpoint_age_s")
 """Fields that are NaN in a status, and null in the JSON object, while they are not known."""
 _ZERO_IS_NULL = ("epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")

@@ -152,20 +152,22 @@ class ScriptProgress(_message.Message):
     def __init__(self, unit: _Optional[int] = ..., done: _Optional[float] = ..., total: _Optional[float] = ..., samples_are_steps: bool = ...) -> None: ...
 
 class Worth(_message.Message):
-    __slots__ = ("gain", "speed_up", "fraction", "clock_speed_up", "part", "accumulation")
+    __slots__ = ("gain", "speed_up", "fraction", "clock_speed_up", "part", "accumulation", "saturated")
     GAIN_FIELD_NUMBER: _ClassVar[int]
     SPEED_UP_FIELD_NUMBER: _ClassVar[int]
     FRACTION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_SPEED_UP_FIELD_NUMBER: _ClassVar[int]
     PART_FIELD_NUMBER: _ClassVar[int]
     ACCUMULATION_FIELD_NUMBER: _ClassVar[int]
+    SATURATED_FIELD_NUMBER: _ClassVar[int]
     gain: float
     speed_up: float
     fraction: float
     clock_speed_up: float
     part: int
     accumulation: int
-    def __init__(self, gain: _Optional[float] = ..., speed_up: _Optional[float] = ..., fraction: _Optional[float] = ..., clock_speed_up: _Optional[float] = ..., part: _Optional[int] = ..., accumulation: _Optional[int] = ...) -> None: ...
+    saturated: bool
+    def __init__(self, gain: _Optional[float] = ..., speed_up: _Optional[float] = ..., fraction: _Optional[float] = ..., clock_speed_up: _Optional[float] = ..., part: _Optional[int] = ..., accumulation: _Optional[int] = ..., saturated: bool = ...) -> None: ...
 
 class Finding(_message.Message):
     __slots__ = ("kind", "what", "evidence", "remedy")

@@ -55,8 +55,9 @@ def test_the_pace_follows_from_the_codec_of_a_run(elements, exchange, every) -> 
 @pytest.mark.parametrize(
     ("step_s", "exchange", "outcome", "fact", "fix"),
     [
-        (10.0, {}, Severity.FINE, "every 2.0 steps; all-reduce would send for 40 s or more in each step", ""),
-        (10.0, {"codec": CodecChoice.INT8}, Severity.FINE, "every 4.0 steps", ""),
+        (10.0, {"metered": True}, Severity.FINE, "every 2.0 steps", ""),
+        (10.0, {}, Severity.FINE, "in every step; all-reduce would send for 40 s or more in each step", ""),
+        (10.0, {"codec": CodecChoice.INT8, "metered": True}, Severity.FINE, "every 4.0 steps", ""),
         (10.0, {"exchanges_per_step": 1.0}, Severity.FINE, "in every step", ""),
         (2.5, {}, Severity.FINE, "roughly 1.8 times as fast as one, and four 3.1 times", ""),
         (0.2, {}, Severity.HINT, "roughly 1.5 times as fast as one, and four 2.2 times", "make a step last 2.5 s"),

@@ -8,8 +8,8 @@ import random
 import numpy as np
 import pytest
 
-from adpsgd_node.core.gain import MAX_GAIN, Estimates, Gain
-from adpsgd_node.core.instability import RECOVERY_STEPS, Stride, Trust
+from adpsgd_node.core.gain import Estimates, Gain
+from adpsgd_node.core.instability import MAX_GAIN, MAX_REACH, RECOVERY_STEPS, SAFE_GAIN, Stride, Trust
 
 
 def cosine(one, other) -> float:
@@ -75,7 +75,7 @@ def test_changes_that_undo_each_other_between_rare_exchanges_leave_outer_momentu
 
 def test_many_nodes_get_no_more_than_the_largest_gain_and_train_more_samples() -> None:
     gain = Gain.of(32, 32, 0.02)
-    assert (gain.factor, gain.weight) == (MAX_GAIN, MAX_GAIN / 32)
+    assert (gain.factor, gain.weight) == (SAFE_GAIN, SAFE_GAIN / 32)
 
 
 def trust_after(lengths, losses=None) -> Trust:
@@ -112,3 +112,44 @@ def test_longer_intervals_between_exchanges_are_no_jump() -> None:
     for length in (10.0, 10**0.5) * 5:  # ten steps that agree, and ten that are noise
         trust.stepped(Stride(steps=10, length=length, turn=0), math.nan)
     assert trust.cause == ""
+
+
+def after_own_steps(reach, steps=100, turn=0.9):
+    """Return the estimates of a node whose peers report that the steps are mere noise."""
+    estimates = Estimates(0.0)
+    for _ in range(steps):
+        estimates.stepped(Stride(steps=1, length=1.0, turn=turn, reach=reach))
+    return estimates
+
+
+@pytest.mark.parametrize(("allowed", "factor"), [(2, SAFE_GAIN), (20, 20), (1e6, MAX_GAIN)])
+def test_the_gain_rises_as_far_as_own_steps_keep_the_models_close(allowed, factor):
+    assert after_own_steps(MAX_REACH / allowed).gain(1000, 1000).factor == pytest.approx(factor)
+
+
+def test_peers_alone_do_not_raise_the_gain_above_the_safe_one():
+    estimates = Estimates()
+    for _ in range(1000):
+        estimates.similarity.hear(0.0)
+        estimates.compared(0.0, 1)
+    assert estimates.gain(64, 64).factor == estimates.gain(64, 64, divisor=8).factor == SAFE_GAIN
+
+
+def test_the_ceiling_grows_gradually_and_falls_at_a_swing_or_a_jump():
+    assert after_own_steps(1e-9, steps=8).ceiling.at(1) == pytest.approx(2 * SAFE_GAIN)
+    assert after_own_steps(1e-9, turn=-0.5).ceiling.at(1) == SAFE_GAIN
+    estimates = after_own_steps(1e-9)
+    for _ in range(3):
+        estimates.stepped(Stride(steps=1, length=10.0, turn=0.9, reach=1e-8))
+    assert estimates.ceiling.at(1) == SAFE_GAIN
+
+
+def test_the_ceiling_is_higher_with_smaller_parts_and_lower_with_rarer_exchanges():
+    ceiling = after_own_steps(MAX_REACH / 16).ceiling
+    assert (ceiling.at(1, divisor=4), ceiling.at(16)) == pytest.approx((32, 2))
+
+
+def test_long_steps_limit_what_dividing_adds():
+    estimates = Estimates(0.9)
+    estimates.stepped(Stride(steps=1, length=1.0, turn=0.9, reach=1.0))
+    assert estimates.gain(16, 16, divisor=16).factor == pytest.approx(4)

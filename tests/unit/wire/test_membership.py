@@ -96,6 +96,7 @@ LARGEST = Member(
     compared=bytes(COMPARED_BYTES),
     relays=True,
     relays_results=True,
+    has_ceiling=True,
 )
 LARGEST_REPORT = SelfReport(
     version="v" * wire.MAX_LINE_BYTES,

@@ -51,11 +51,11 @@ def test_small_model_is_sent_exactly(chooser: EncodingChooser) -> None:
 def test_where_bytes_count_16_bits_are_never_chosen(seconds: dict[Encoding, float], usual: Encoding) -> None:
     chooser, chosen = EncodingChooser(CodecChoice.AUTO), Counter[Encoding]()
     for _ in range(4 * TRY_AGAIN):
-        chosen[coding := chooser.choose(PEERS[0], LARGE, few_bytes=True)] += 1
+        chosen[coding := chooser.choose(PEERS[0], LARGE, most_bytes=1)] += 1
         chooser.measured(PEERS[0], coding, seconds[coding])
     assert HALF not in chosen
     assert chosen[usual] > 0.9 * chosen.total()
-    assert EncodingChooser(CodecChoice.BF16).choose(PEERS[0], LARGE, few_bytes=True) == HALF
+    assert EncodingChooser(CodecChoice.BF16).choose(PEERS[0], LARGE, most_bytes=1) == HALF
 
 
 def test_over_a_slow_link_no_exchange_is_spent_on_measuring_more_bits(chooser: EncodingChooser) -> None:
@@ -155,4 +155,4 @@ def test_a_peers_huge_step_does_not_become_this_nodes() -> None:
 def test_eight_bits_are_tried_if_only_the_pieces_of_the_first_exchange_may_have_been_slow(chooser) -> None:
     peer = NodeId("peer", 1)
     chooser.measured(peer, EIGHTH, 0.6)
-    assert chooser.choose(peer, SMALL_ELEMENTS + 1, few_bytes=True) == QUARTER
+    assert chooser.choose(peer, SMALL_ELEMENTS + 1, most_bytes=1) == QUARTER

@@ -24,7 +24,9 @@ class FirstOfFour:
     def __init__(self, state):
         ids, progress = [NodeId(name, 1) for name in "abcd"], ProgressCounter()
         progress.merge(ProgressEntry(one, 1, 8, 0, 1) for one in ids)
-        self.members = [SimpleNamespace(id=one, phase=Phase.TRAINING, chooses_interval=True) for one in ids]
+        self.members = [
+            SimpleNamespace(id=one, phase=Phase.TRAINING, chooses_interval=True, has_ceiling=True) for one in ids
+        ]
         swim = SimpleNamespace(self_member=self.members[0], progress=progress, live=lambda: self.members)
         self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
         self.meter = meter.GainMeter(self.run, swim, object)
@@ -68,3 +70,18 @@ async def test_an_earlier_version_keeps_the_steps_whole(state, batch, mode):
     node = FirstOfFour(state)
     node.exchange(batch)
     assert (node.part(), node.header.divides, node.run.state.divide) == (8, 0, mode)
+
+
+@pytest.mark.parametrize(("has_ceiling", "most"), [(True, 128), (False, 6.5)])
+async def test_one_member_of_an_earlier_version_keeps_its_limit_on_the_gain(has_ceiling, most):
+    node = FirstOfFour(RunState())
+    node.members[3].has_ceiling = has_ceiling
+    node.meter.gain()
+    assert node.meter.estimates.ceiling.most == most
+
+
+async def test_with_equal_steps_a_further_machine_helps_only_while_micro_batches_are_left(monkeypatch):
+    monkeypatch.setattr(meter, "warmed_up", lambda *_: 1.0)
+    node = FirstOfFour(RunState())
+    node.meter.divisor, node.meter.estimates.noise.value = 4, 0.0
+    assert (node.meter.next_machine(8), node.meter.next_machine(4)) == pytest.approx((1, 0))

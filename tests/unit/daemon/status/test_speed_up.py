@@ -24,9 +24,15 @@ class Training:
 
     def __init__(self, gain: Gain, cost: Cost, *, extra: int = 1, has_compared: bool = True) -> None:
         self.now = self.step = 0
-        self.header = SimpleNamespace(optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="")
+        self.header = SimpleNamespace(
+            optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="", keeps_whole=0, accumulation=0
+        )
         meter = SimpleNamespace(
-            divisor=1.0, estimates=Estimates(), has_compared=has_compared, ruled_out=RuledOut.NOTHING
+            divisor=1.0,
+            estimates=Estimates(),
+            has_compared=has_compared,
+            ruled_out=RuledOut.NOTHING,
+            next_machine=lambda _: 1.0,
         )
         self.node = SimpleNamespace(
             phase=Phase.TRAINING,
@@ -134,3 +140,13 @@ def test_a_run_that_saves_no_time_is_reported_once_with_its_cause(gain, cost, ha
     warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert len(warnings) == bool(words)
     assert [word for word in words if word not in warnings[0]] == []
+
+
+def test_a_node_says_once_that_a_further_machine_would_add_little(caplog) -> None:
+    caplog.set_level("INFO")
+    training = Training(Gain(6.5, 32, 32), Cost())
+    for adds, seconds, saturated in [(0.1, 10, False), (0.1, 30, True), (0.5, 1, False), (0.1, 40, True)]:
+        training.node.session.gain_meter.next_machine = lambda _, adds=adds: adds
+        training.go_on(seconds)
+        assert training.speed_up.saturated is saturated
+    assert caplog.text.count("a further machine would add little at present: 32 nodes train 6.5 times") == 1
