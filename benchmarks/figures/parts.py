@@ -96,6 +96,7 @@ def computing(result: Result) -> str:
         *of_nodes("the other installation", "other"),
         *loss_and_speed_up("DDP", "ddp"),
         row("seconds", "{:.0f}", lambda a: a["seconds"], "ddp"),
+        row("its batch, over one machine's", "{:.0f}", lambda a: 1 if a["divided"] else 2, "ddp"),
         row("its rate, over one machine's", "{:.2f}", lambda a: a["rate_percent"] / 100, "ddp"),
         row("its epochs, over one machine's", "{:.2f}", lambda a: a["epochs_percent"] / 100, "ddp"),
     ]
@@ -211,6 +212,19 @@ def _beside(loss: float, alone: float, sooner: float) -> str:
     return f"{100 * (loss / alone - 1):+.1f} % ({sooner:.2f})" if math.isfinite(loss) else "diverges"
 
 
+def divided(result: Result) -> str:
+    """Format a row for each training, and a column for each group of replicas."""
+    columns = {"2 equal": "2", "4 equal": "4", "8 equal": "8", "4 unequal": "4, unequal", "4 link-50": "4, slow link"}
+    rows: dict[str, dict[str, str]] = {}
+    for row in result["rows"]:
+        *training, count, kind = row["title"].split()
+        speed_ups = " / ".join(f"{one['speed_up']:.2f}" for one in (row, row.get("whole")) if one)
+        cell = f"{row['loss_percent']:+.1f} %{'†' * (row['seeds'] > 1)} ({speed_ups})"
+        rows.setdefault(", ".join(training), {})[f"{count} {kind}"] = cell
+    cells = [[title, *(row.get(column, "") for column in columns)] for title, row in sorted(rows.items())]
+    return markdown(["optimizer, start, rate", *columns.values()], cells)
+
+
 def time_to_loss(result: Result) -> str:
     def mean(row: Result, key: str) -> float:
         return statistics.fmean(seed[key] for seed in row["seeds"])
@@ -221,7 +235,7 @@ def time_to_loss(result: Result) -> str:
         ours = first.setdefault(row["scenario"], row)
         bound, loss = (
             max(seed["bound"] for seed in row["seeds"]),
-            mean(row, "loss") / statistics.fmean(result["losses"]),
+            mean(row, "loss") / statistics.fmean(row["losses"]),
         )
         rows.append(
             [
@@ -367,6 +381,12 @@ PARTS = {
         'DO="computing --small --scripts line --repeats 1"',
         computing,
     ),
+    "recipes": Part(
+        "Recipes with large steps",
+        'make -s speed-up DO="recipes"',
+        'DO="recipes --small --recipes scratch-pair-2 scratch-nodes-2"',
+        recipes,
+    ),
     "speed-up": Part(
         "Steps that sleep",
         'make -s speed-up DO="table"',
@@ -384,6 +404,12 @@ PARTS = {
     ),
     "gain": Part("The gain", "PYTHONPATH=benchmarks python -m rates gain", "--batches 64 --replicas 2", gain),
     "rare": Part("Outer momentum", "PYTHONPATH=benchmarks python -m rates rare", "--batches 64 --groups AdamW", rare),
+    "divide": Part(
+        "Divided steps",
+        "PYTHONPATH=benchmarks python -m rates divide",
+        "--batches 16 --cells SGD.scratch.best.2",
+        divided,
+    ),
     "time-to-loss": Part(
         "Time to a loss",
         'make -s time-to-loss DO="--seeds 0"',

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 
 from time_to_loss.plan import (
+    ACCUMULATED,
     DDP,
     DILOCO,
     EQUAL,
@@ -23,6 +24,7 @@ from time_to_loss.plan import (
     UNEQUAL,
     Job,
     Tuning,
+    reference_of,
     tuning_of,
 )
 from time_to_loss.results import Cell, Results
@@ -33,7 +35,8 @@ CORES = {OURS: math.inf, ONE: 0.1, DDP: 0.4, DILOCO: 0.4}
 """Processors that a cell of the default size needs. adpsgd-node gets the whole machine: if its scripts wait for a
 processor, `--max-slowdown` makes the nodes average less often, and the run takes up to a quarter longer."""
 OTHER_CORES = {
-    (DDP, EQUAL): math.inf,  # this cell and the next are the closest rivals
+    (DDP, EQUAL): math.inf,  # this cell and the next two are the closest rivals
+    (DDP, ACCUMULATED): math.inf,
     (DDP, UNEQUAL): math.inf,
     (DDP, KILLED): math.inf,  # it restarts four ranks
     (DDP, SLOW): 0.2,  # this cell and the following mostly wait for their links
@@ -47,10 +50,16 @@ UNTIMED_RUNS = 4
 """Most runs without sleeps in the search for the length of a schedule."""
 
 
-def target_loss(seed: int, results: Results) -> float:
+def target_loss(scenario: str, seed: int, results: Results) -> float:
     """Return the loss of one machine, which all systems must reach."""
+    scenario = reference_of(scenario)
     job = Job(
-        system=ONE, scenario=EQUAL, seed=seed, steps=results.size.steps, size=results.size, tuning=tuning_of(ONE, EQUAL)
+        system=ONE,
+        scenario=scenario,
+        seed=seed,
+        steps=results.size.steps,
+        size=results.size,
+        tuning=tuning_of(ONE, scenario),
     )
     return float(results.run_once(job.untimed())["loss"])
 
@@ -68,7 +77,7 @@ def planned_job(cell: Cell, tuning: Tuning, results: Results) -> Job:
 
 def _needed(job: Job, results: Results) -> Estimate:
     """Return the length with which DDP or DiLoCo ends at the loss, from runs without sleeps."""
-    target, multiple = target_loss(job.seed, results), _multiple(job.tuning)
+    target, multiple = target_loss(job.scenario, job.seed, results), _multiple(job.tuning)
     runs = search(
         lambda steps: results.run_once(replace(job, steps=steps).untimed()),
         multiple_near(job.tuning.length * job.size.steps, multiple),
@@ -82,7 +91,8 @@ def _needed(job: Job, results: Results) -> Estimate:
 
 def measure(cell: Cell, results: Results, most_runs: int) -> None:
     """Time a cell; store its runs and their outcome. most_runs: of adpsgd-node, if its first run misses the loss."""
-    job, target = planned_job(cell, tuning_of(cell.system, cell.scenario), results), target_loss(cell.seed, results)
+    job = planned_job(cell, tuning_of(cell.system, cell.scenario), results)
+    target = target_loss(cell.scenario, cell.seed, results)
     runs = [first := run(job)]
     if cell.system in {DDP, DILOCO}:
         outcome = stretched(first, _needed(job, results))

@@ -17,7 +17,7 @@ from adpsgd_node.config import child_environment
 from adpsgd_node.net.tls.run_key import new_key, write_keys
 from chaos.hosts import NamespaceHosts
 from chaos.mark import OWNER, Mark, end_processes
-from time_to_loss.plan import DDP, DILOCO, HOSTS, ONE, OURS, SCENARIOS, Job
+from time_to_loss.plan import ACCUMULATED, DDP, DILOCO, HOSTS, ONE, OURS, SCENARIOS, Job
 
 PORT = 7400
 """Of the nodes, of torchrun's rendezvous, or of torchft's lighthouse."""
@@ -110,7 +110,8 @@ class Lab:
     def _commands(self, host: int) -> list[list[str]]:
         """Return the command lines of a host."""
         system, own, first = self._job.system, self._addresses[host], f"{self._addresses[0]}:{PORT}"
-        module = "train_plain" if system in {ONE, OURS} else f"train_{system}"
+        plain = "train_accumulated" if self._job.scenario == ACCUMULATED else "train_plain"
+        module = plain if system in {ONE, OURS} else f"train_{system}"
         script = ["-m", f"time_to_loss.{module}", str(self._folder), str(host)]
         if system == ONE:
             return [[sys.executable, *script]]

@@ -61,6 +61,9 @@ class Scenario:
 
 
 EQUAL, UNEQUAL, SHARED, SLOW, SLOWEST, KILLED = "equal", "unequal", "shared", "slow", "slowest", "killed"
+ACCUMULATED = "accumulated"
+MICRO_BATCHES = HOSTS
+"""In one machine's step of that scenario. DDP and DiLoCo divide the step, so each of their hosts computes one."""
 SCENARIOS = {
     EQUAL: Scenario(title="equal, fast network"),
     UNEQUAL: Scenario(title="speeds 1, 1, 1/2 and 1/4", speeds=(1.0, 1.0, 0.5, 0.25)),
@@ -68,6 +71,7 @@ SCENARIOS = {
     SLOW: Scenario(title="20 Mbit/s, 80 ms, 0.1 % loss", mbps=20.0),
     SLOWEST: Scenario(title="an exchange takes 50 steps", exchange_steps=50),
     KILLED: Scenario(title="one is killed every minute", kills=True),
+    ACCUMULATED: Scenario(title="equal, fast network, steps of 4 micro-batches"),
 }
 
 
@@ -100,11 +104,18 @@ class Tuning:
         return words
 
 
+def reference_of(scenario: str) -> str:
+    """Return the scenario in which one machine gives the loss to reach."""
+    return ACCUMULATED if scenario == ACCUMULATED else EQUAL
+
+
 def tuning_of(system: str, scenario: str) -> Tuning:
     """Return the settings for the default size. adpsgd-node gets those of one machine.
 
     They are the best that were tried. benchmarks/README.md says which of them are bracketed; `tune` brackets all.
     """
+    if scenario == ACCUMULATED and system != DILOCO:  # DDP's rate in the other scenarios is tuned for this batch
+        return Tuning(rate=2e-3, length=1 / MICRO_BATCHES if system == DDP else 1.0)
     if system == DDP:
         if scenario == UNEQUAL:
             return Tuning(rate=1.4e-3, length=0.38)
@@ -149,7 +160,7 @@ class Job:
 
         The loss of hosts that wait for each other does not depend on time. That of adpsgd-node does.
         """
-        scenario = UNEQUAL if len(set(self.batch_sizes)) > 1 else EQUAL
+        scenario = UNEQUAL if len(set(self.batch_sizes)) > 1 else reference_of(self.scenario)
         return replace(
             self, scenario=scenario, size=replace(self.size, step_s=0.0), tuning=replace(self.tuning, length=1)
         )

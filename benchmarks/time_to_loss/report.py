@@ -31,6 +31,7 @@ def report(results: Results, seeds: Sequence[int], plot: Path) -> dict[str, Any]
             "system": SYSTEMS[system],
             "settings": stored[0]["settings"],
             "seeds": [cell["outcome"] for cell in stored],
+            "losses": [cell["target"] for cell in stored],
             "late": max(run["late"] for cell in stored for run in cell["runs"]),
         }
         for (scenario, system), stored in cells.items()
@@ -45,15 +46,17 @@ def _plot(file: Path, cells: dict[tuple[str, str], dict[str, Any]], target: floa
     """Plot the run of each cell that ended nearest to the loss."""
     from matplotlib.figure import Figure  # late: cells do not need it
 
-    figure = Figure(figsize=(12, 6.5), layout="constrained")
-    panels = dict(zip(SCENARIOS, figure.subplots(2, 3, sharey=True).flat, strict=True))
+    figure = Figure(figsize=(16, 6.5), layout="constrained")
+    panels = dict(zip(SCENARIOS, figure.subplots(2, 4, sharey=True).flat, strict=False))
     for (scenario, system), cell in cells.items():
-        run = min(cell["runs"], key=lambda run: abs(run["loss"] - target))
+        run = min(cell["runs"], key=lambda run: abs(run["loss"] - cell["target"]))
         color = f"C{list(SYSTEMS).index(system)}"
         panels[scenario].plot(*zip(*run["curve"], strict=True), color=color, label=SYSTEMS[system])
         panels[scenario].plot(run["seconds"], run["loss"], "o", color=color, markeredgecolor="black")
+    targets = {scenario: cell["target"] for (scenario, _), cell in cells.items()}
+    figure.axes[-1].remove()
     for scenario, panel in panels.items():
-        panel.axhline(target, color="gray", linestyle=":", label="one machine's held-out loss")
+        panel.axhline(targets.get(scenario, target), color="gray", linestyle=":", label="one machine's held-out loss")
         panel.set(title=SCENARIOS[scenario].title, xlabel="seconds", xlim=0, ylim=(target - 0.3, target + 1.2))
     panels[EQUAL].legend()
     figure.supylabel("training loss; dots: held-out loss of the finished model")

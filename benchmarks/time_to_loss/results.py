@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import machine
 
-from time_to_loss.plan import EQUAL, ONE, SHARED, Job, Size
+from time_to_loss.plan import ONE, SHARED, Job, Size, reference_of
 from time_to_loss.run import run
 
 CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
@@ -26,8 +26,8 @@ class Cell(NamedTuple):
 
     @classmethod
     def of(cls, system: str, scenario: str, seed: int) -> Cell:
-        """Return the cell with these figures. One machine is host 0, which differs only where machines are shared."""
-        return cls(system, EQUAL if system == ONE and scenario != SHARED else scenario, seed)
+        """Return the cell with these figures. One machine is host 0, whose speed changes only if it is shared."""
+        return cls(system, reference_of(scenario) if system == ONE and scenario != SHARED else scenario, seed)
 
     def __str__(self) -> str:
         return f"{self.system}-{self.scenario}-{self.seed}"

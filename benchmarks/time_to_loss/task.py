@@ -72,11 +72,19 @@ class Task:
         model: `self.model`, or a wrapper of it. weight: factor on this host's gradient.
         """
         self.optimizer.zero_grad()
-        self._padding.begin(self.job.size.step_s * len(windows) / self.job.size.batch_size)
-        loss = functional.cross_entropy(model(windows[:, :-1]), windows[:, 1:])
+        loss = self.loss(model, windows)
         (weight * loss).backward()
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
         self.optimizer.step()
+        self.log(loss, windows)
+
+    def loss(self, model: nn.Module, windows: Tensor) -> Tensor:
+        """Return the loss on windows [batch, 33]. With its backward pass, it takes time in proportion to the batch."""
+        self._padding.begin(self.job.size.step_s * len(windows) / self.job.size.batch_size)
+        return functional.cross_entropy(model(windows[:, :-1]), windows[:, 1:])
+
+    def log(self, loss: Tensor, windows: Tensor) -> None:
+        """Record that the windows are trained."""
         with (self.folder / f"steps{self.host}.jsonl").open("a") as log:
             log.write(json.dumps([time.monotonic(), loss.item(), self._padding.late_s, len(windows)]) + "\n")
 

@@ -28,6 +28,7 @@ class Bench:
 
     def __init__(self, code: SimpleNamespace, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.commit, self.failing, self._ran = "111", "", list[str]()
+        self.divided_s = 55
         self.table, self._recipe = code.table.Table(folder, other_bin=Path("/old/bin")), code.cells.RECIPES["mlp"]
         monkeypatch.setattr(code.table, "run", self._run)
         monkeypatch.setattr(code.table.machine, "commit", lambda: self.commit)
@@ -39,7 +40,8 @@ class Bench:
         return self._ran
 
     def _run(self, cell: Any, folder: Path, *, small: bool, bin_folder: Path) -> dict[str, Any]:
-        self._ran.append(f"{cell.kind} {cell.rate_percent} {cell.epochs_percent} {cell.seed}")
+        kind = "divided" if cell.divided else cell.kind
+        self._ran.append(f"{kind} {cell.rate_percent} {cell.epochs_percent} {cell.seed}")
         assert (bin_folder == Path("/old/bin")) == (cell.kind == "other")
         if self._ran[-1] == self.failing:
             raise RuntimeError("a process has failed")
@@ -47,7 +49,8 @@ class Bench:
             "plain": (1.0, 60, [6000], [100]),
             "pair": (1.0, 75, [6000, 6000], [78, 82]),
             "ddp": (1.04 + abs(cell.rate_percent - 141) / 1e3 - (cell.epochs_percent - 100) / 1e3, 50, [1, 1], [1, 1]),
-        }.get(cell.kind, (1.005, 400 if cell.seed == 2 else 40, [3000, 4000], [72, 76]))
+            "divided": (1.0, self.divided_s, [1, 1], [1, 1]),
+        }.get(kind, (1.005, 400 if cell.seed == 2 else 40, [3000, 4000], [72, 76]))
         result = {"loss": loss * (1 + cell.seed), "seconds": seconds, "steps": steps, "steps_per_s": speeds}
         return result | {"parameters": 10, "sent_bytes": 21000, "shown_live": 1.8, "shown_at_end": None}
 
@@ -67,12 +70,17 @@ def test_installations_alternate_and_a_new_commit_outdates_only_its_own_nodes(be
 def test_ddp_gets_its_best_rate_and_then_as_many_epochs_as_one_machines_loss_needs(bench: Bench) -> None:
     rates = ["ddp 100 100 0", "ddp 141 100 0", "ddp 200 100 0"]
     lengths, repeats = ["ddp 141 125 0", "ddp 141 150 0"], ["ddp 141 150 1", "ddp 141 150 2"]
-    assert bench.measure("ddp") == ["plain 100 100 0", *rates, *lengths, *repeats]
+    assert bench.measure("ddp") == ["plain 100 100 0", *rates, *lengths, "divided 100 100 0", *repeats]
+
+
+def test_ddp_divides_the_batch_if_that_is_faster(bench: Bench) -> None:
+    bench.divided_s = 45
+    assert bench.measure("ddp")[-3:] == [f"divided 100 100 {seed}" for seed in range(3)]
 
 
 def test_a_search_with_a_failed_cell_gives_no_result_and_goes_on_there(bench: Bench, code: SimpleNamespace) -> None:
     bench.failing = "ddp 141 125 0"
-    assert bench.measure("ddp")[-1] == bench.failing
+    assert bench.measure("ddp")[-2:] == [bench.failing, "divided 100 100 0"]
     assert "DDP" not in code.parts.computing(bench.table.results())
     bench.failing = ""
     assert bench.measure("ddp")[0] == "ddp 141 125 0"

@@ -57,10 +57,13 @@ class Cell:
     rate_percent: int = 100
     epochs_percent: int = 100
     """The learning rate and the epochs, in percent of the recipe's."""
+    divided: bool = False
+    """Whether the two ranks of DDP divide the recipe's batch. If not, each has a whole one."""
 
     @property
     def name(self) -> str:
-        return f"{self.recipe.name}-{self.kind}-rate{self.rate_percent}-epochs{self.epochs_percent}-seed{self.seed}"
+        kind = f"{self.kind}-divided" if self.divided else self.kind
+        return f"{self.recipe.name}-{kind}-rate{self.rate_percent}-epochs{self.epochs_percent}-seed{self.seed}"
 
     def script(self, *, small: bool) -> list[str]:
         """Return the script with its arguments."""
@@ -68,7 +71,7 @@ class Cell:
         options = {
             "samples": recipe.samples // SMALL if small else recipe.samples,
             "epochs": recipe.epochs * self.epochs_percent / 100,
-            "batch": recipe.batch,
+            "batch": recipe.batch // 2 if self.divided else recipe.batch,
             "rate": recipe.rate * self.rate_percent / 100,
             "seed": self.seed,
         }

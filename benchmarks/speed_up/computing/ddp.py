@@ -1,4 +1,4 @@
-"""Train as `script.py` does, with DistributedDataParallel. Each rank has a batch of the script's size.
+"""Train as `script.py` does, with DistributedDataParallel. Each rank has a batch of the size `--batch`.
 
 `--epochs` may be a fraction here. The environment gives the rank and the address of rank 0, as with torchrun.
 """

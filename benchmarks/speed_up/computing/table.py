@@ -56,7 +56,9 @@ class Table(Store):
             for cell in (replace(cell, seed=seed) for cell in cells for seed in range(self.repeats)):
                 if stored := self.stored(cell.name):
                     tuning = {"rate_percent": cell.rate_percent, "epochs_percent": cell.epochs_percent}
-                    scripts.setdefault(recipe.title, {}).setdefault(cell.kind, {})[cell.seed] = stored | tuning
+                    scripts.setdefault(recipe.title, {}).setdefault(cell.kind, {})[cell.seed] = (
+                        stored | tuning | {"divided": cell.divided}
+                    )
         commits = dict.fromkeys(one["commit"] for runs in scripts.values() for one in runs.get(Kind.NODES, {}).values())
         return {"scripts": scripts, "commit": ", ".join(commits) or machine.commit()}
 
@@ -71,6 +73,7 @@ class Table(Store):
                 yield from (Cell(recipe, Kind.PLAIN, rate_percent=rate) for rate in (50, 100, 200))
             if Kind.DDP in kinds:
                 yield from self._ddp_search(recipe)
+                yield Cell(recipe, Kind.DDP, divided=True)
         for seed in range(self.repeats):
             for recipe in recipes:
                 yield from (Cell(recipe, kind, seed) for kind in self._kinds() if kind in kinds)
@@ -93,6 +96,10 @@ class Table(Store):
                 return
 
     def _best_ddp(self, recipe: Recipe) -> Cell | None:
-        """Return what the search has found; None if it lacks a result."""
-        cells = list(self._ddp_search(recipe))
-        return cells[-1] if all(self.stored(cell.name) for cell in cells) else None
+        """Return the faster of what the search has found and the divided batch; None if either lacks a result.
+
+        With the divided batch, DDP computes one machine's steps, so it needs no search.
+        """
+        cells = [*self._ddp_search(recipe), Cell(recipe, Kind.DDP, divided=True)]
+        seconds = {cell: stored["seconds"] for cell in cells if (stored := self.stored(cell.name))}
+        return min(cells[-2:], key=seconds.__getitem__) if seconds.keys() == set(cells) else None
