@@ -68,15 +68,17 @@ LATELY_INTERVALS = 4.0
 """A node takes part in the averaging for so many seconds, or so many of its usual intervals, after an exchange."""
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
-DIVIDED_LOSS = 0.85
+DIVIDED_LOSS = 0.5
 DIVIDED_DRIFT = 0.55
 """How much of its saving dividing loses if the steps are mere noise: with an exchange in each step, and for each
 further step between two exchanges. Chosen by `benchmarks/rates`."""
+CLOSE_LOSS = 0.85
+"""Below the ceiling, few nodes lose less than `DIVIDED_LOSS`: this value times the squared spread of their models."""
 DIVIDED_WARM_UP = 0.06
 DIVIDED_WARM_UP_STEPS = 300
 """What dividing adds to the gain grows in this part of the run, or in so many steps of a node if that is sooner."""
 SAFE_DIVIDED_GAIN = 4.0
-"""Up to this gain, dividing needs no leave from the ceiling, which is very low for weights that begin near 0."""
+"""Up to this gain, dividing may exceed the ceiling, which is very low for weights that begin near 0."""
 LEAST_BATCH = 1e-6
 """The smallest part of the reference batch that a node reports for its steps."""
 MOMENTUM_SPAN = 19.0
@@ -296,7 +298,7 @@ def warmed_up(done: float, steps: int) -> float:
 
 
 def divided(
-    whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm: float = 1.0, limit: float = MAX_GAIN
+    whole: Gain, ideal: Gain, noise: float, interval_steps: float, warm: float = 1.0, ceiling: float = MAX_GAIN
 ) -> Gain:
     """Return the gain of divided steps, which lies between that of `whole` steps and the `ideal` one.
 
@@ -304,14 +306,15 @@ def divided(
     mostly agree, the loss depends on how far the model has moved, and that distance costs little.
 
     noise: `Noise.value`. interval_steps: divided steps between two exchanges. warm: see `warmed_up`.
-    limit: the factor above which dividing adds nothing.
+    ceiling: see `Ceiling.at`.
     """
     # Few models lie nearer to their mean, and an exchange removes more of their distance.
     spread = (1 - 1 / whole.nodes) ** 2
-    lost = (DIVIDED_LOSS * spread * noise + DIVIDED_DRIFT * (interval_steps - 1)) * spread * noise**2
+    loss = min(DIVIDED_LOSS, CLOSE_LOSS * spread**2) if ideal.factor <= ceiling else DIVIDED_LOSS
+    lost = (loss * noise + DIVIDED_DRIFT * spread * (interval_steps - 1)) * noise**2
     lost = min(1.0, max(lost, _outer_part(interval_steps)))
     added = warm * (1 / (lost / whole.factor + (1 - lost) / ideal.factor) - whole.factor)
-    added = min(added, max(0.0, limit - whole.factor))
+    added = min(added, max(0.0, max(SAFE_DIVIDED_GAIN, ceiling) - whole.factor))
     # The cool-down gives up progress to remove noise, which pays only as far as the steps are noise.
     return replace(whole, factor=whole.factor + added, last_factor=1 + added * (1 - noise))
 
@@ -380,7 +383,7 @@ class Estimates:
         if divisor == 1:
             return whole
         ideal = of(steps / divisor, divisor=divisor, limit=MAX_GAIN)
-        return divided(whole, ideal, self.noise.value, steps, warm, max(SAFE_DIVIDED_GAIN, ceiling))
+        return divided(whole, ideal, self.noise.value, steps, warm, ceiling)
 
 
 class MeanSpeed:
