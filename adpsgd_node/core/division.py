@@ -103,10 +103,15 @@ class SecondMoments:
     the moments take as long to follow as their memory lasts, which is a thousand steps by default.
     """
 
-    def __init__(self, memory: float, whole_steps: int = 0) -> None:
-        """memory: the part of the moments that a step keeps, as Adam's second beta. whole_steps: those made so far."""
+    def __init__(self, memory: float, steps: float = 0, size: float = 1.0) -> None:
+        """Begin after so many steps, with moments of this size.
+
+        memory: the part of the moments that a step keeps, as Adam's second beta.
+        """
+        self.size = size
         self._memory = memory
-        self._sum = self._weight = 1 - memory**whole_steps
+        self._weight = 1 - math.pow(memory, steps)
+        self._sum = size * self._weight
 
     def step(self, ratio: float, clipped: float = 0.0) -> float:
         """Add a step, and return the factor on its learning rate.
@@ -117,4 +122,5 @@ class SecondMoments:
         """
         self._sum += (1 - self._memory) * (ratio - self._sum)
         self._weight += (1 - self._memory) * (1 - self._weight)
-        return math.sqrt(math.pow(ratio, clipped) * math.pow(self._sum / self._weight, 1 - clipped))
+        self.size = math.pow(self._sum / self._weight, 1 - clipped)
+        return math.sqrt(math.pow(ratio, clipped) * self.size)

@@ -25,6 +25,7 @@ from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.model.frozen_saver import entries_of
+from adpsgd_node.trainer.rate import moments_size
 
 MOMENT, STEP = "exp_avg_sq", "step"
 MAX_STEP = 2.0**31
@@ -74,10 +75,11 @@ class MomentsSaver:
             np.frombuffer(part, np.float32).astype(ml_dtypes.bfloat16).view(np.uint8).data if rounded[index] else part
             for index, part in self._reader.read(list(tensors.values()))
         )
+        sizes = {f"size.{number}": str(moments_size.of(one)) for number, one in enumerate(self._optimizers)}
         try:
             # Without the file, the daemon asks again. torch reports errors of a device as RuntimeError.
             with contextlib.suppress(TrainerError, RuntimeError, MemoryError):
-                write_tensors(self._path, entries, parts, {"batch": str(self._header.own_step_size.batch)})
+                write_tensors(self._path, entries, parts, {"batch": str(self._header.own_step_size.batch), **sizes})
         finally:
             self._header.moments_saved = number
 
@@ -90,19 +92,26 @@ def load_moments(path: Path, optimizers: Sequence[Optimizer], batch: int) -> Non
     with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
         slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 - the file is not a dict
         shapes = {name: tuple(one.get_shape()) for name, one in slices.items() if one.get_dtype() in FLOATS}
-        fits = not batch or (file.metadata() or {}).get("batch") in ("0", str(batch))
+        metadata, taken = file.metadata() or {}, set[str]()
+        fits = not batch or metadata.get("batch") in ("0", str(batch))
         for name, state in _states(optimizers) if fits else ():
             if all(shapes.get(f"{name}.{key}") == state[key].shape for key in (MOMENT, STEP)):
-                _take(state, file.get_tensor(f"{name}.{MOMENT}"), float(file.get_tensor(f"{name}.{STEP}")))
+                moment, step = file.get_tensor(f"{name}.{MOMENT}"), float(file.get_tensor(f"{name}.{STEP}"))
+                if _take(state, moment, step):
+                    taken.add(name.partition(".")[0])
+        for number in taken:
+            moments_size.loaded(optimizers[int(number)], metadata.get(f"size.{number}"))
     with contextlib.suppress(OSError):
         path.unlink()
 
 
-def _take(state: dict[str, Any], moment: torch.Tensor, step: float) -> None:
-    """Put a peer's second moment of one parameter into its state, if the moment is sound and older than the own."""
+def _take(state: dict[str, Any], moment: torch.Tensor, step: float) -> bool:
+    """Put a peer's second moment of one parameter into its state; return False unless it is sound and older."""
     own = state[MOMENT]
     if state[STEP] < step <= MAX_STEP and bool(((moment >= 0) & moment.to(own.dtype).isfinite()).all()):
         # A weight that has had no gradient on the peer has a second moment of 0 there. Adam would divide this node's
         # own first moment by that, and make a huge step.
         torch.maximum(own, moment.to(own), out=own)
         state[STEP].fill_(step)
+        return True
+    return False

@@ -44,6 +44,7 @@ from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.randomness import random_states, set_random_states
+from adpsgd_node.trainer.rate import moments_size
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Restored, Training
 
@@ -218,6 +219,7 @@ def _load(
         )
     for optimizer, entry in zip(optimizers, entries, strict=True):
         page_again(optimizer)
+        moments_size.loaded(optimizer, entry.get("moments_size"))
         known_copies(optimizer).extend(entry.get("copies", ()))
         restore_last_step(optimizer, entry.get("last_step"), with_rates=not rescheduled)
         if len(entry["shapes"]) > len(optimizer.param_groups):
@@ -304,6 +306,7 @@ def _capture_optimizer(
         "given": given_of(optimizer),
         "copies": known_copies(optimizer),
         "last_step": stored_last_step(optimizer),
+        "moments_size": moments_size.of(optimizer),
     }
 
 

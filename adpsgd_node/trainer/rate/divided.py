@@ -18,10 +18,10 @@ from collections.abc import Sequence
 import torch
 from torch.optim import Optimizer
 
-from adpsgd_node.core.division import SecondMoments
 from adpsgd_node.core.gain import moment_ratio
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.rate import moments_size
 from adpsgd_node.trainer.rate.scaled_rate import is_adaptive, is_known
 from adpsgd_node.trainer.reporting.warning import inform
 
@@ -43,7 +43,8 @@ class DividedRate:
     def __init__(self, optimizers: Sequence[Optimizer], steps: Steps, header: Header, view: Header) -> None:
         """header: where the daemon reads what this script allows. view: where this rank reads the noise."""
         self._optimizers, self._steps, self._header, self._view = optimizers, steps, header, view
-        self._moments: dict[Optimizer, SecondMoments] = {}
+        self.applies = False
+        """Whether the steps need `factor`: a step was divided, here or where the optimizer's state comes from."""
         self._norms = deque[float](maxlen=NORMS)
         self._clipped = 0.0
         """The part of the latest divided steps whose gradient the script has clipped."""
@@ -56,11 +57,10 @@ class DividedRate:
     def factor(self, optimizer: Optimizer) -> float:
         """Return the factor on an optimizer's rate. Call this once in each of its steps."""
         divisor = self._steps.divisor
-        if not self._divided_steps or not is_adaptive(optimizer):
+        if not self.applies or not is_adaptive(optimizer):
             return 1 / divisor
-        if optimizer not in self._moments:
-            self._moments[optimizer] = SecondMoments(_memory(optimizer), self._steps.made)
-        return self._moments[optimizer].step(moment_ratio(divisor, self._view.noise), self._clipped) / divisor
+        moments = moments_size.followed(optimizer, self._steps.made)
+        return moments.step(moment_ratio(divisor, self._view.noise), self._clipped) / divisor
 
     def decay(self, optimizer: Optimizer) -> float:
         """Return the factor on decoupled weight decay, which needs no root of second moments.
@@ -81,6 +81,7 @@ class DividedRate:
             self._divided_steps += 1
             if self._divided_steps <= NORMS or not self._divided_steps % NORM_EVERY:
                 self._watch_clipping()
+        self.applies = self.applies or self._divided_steps > 0 or max(map(moments_size.of, self._optimizers)) > 1
         self._began_at = time.monotonic()
 
     def after_step(self, last_ended_at: float) -> None:
@@ -112,12 +113,3 @@ class DividedRate:
         if not self._has_declined and self._header.divides:  # only rank 0 has the daemon's header
             inform(f"this node does not divide the script's steps, because {reason}")
         self._has_declined = self._header.keeps_whole = True
-
-
-def _memory(optimizer: Optimizer) -> float:
-    """Return the part of its second moments that an optimizer keeps in a step; 0 if it shows none, as Lion and Muon."""
-    for group in optimizer.param_groups:
-        memory = (group.get("betas") or (0, group.get("alpha", 0)))[1:2]
-        if "eps" in group and memory and memory[0] and 0 < memory[0] < 1:
-            return float(memory[0])
-    return 0.0

@@ -2,12 +2,16 @@
 
 import pytest
 import torch
+from safetensors.torch import save_file
 
 from adpsgd_node.core.loop.passes import Ledger, Passes, Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
+from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.late_start import MakeUp
+from adpsgd_node.trainer.moments import load_moments
 from adpsgd_node.trainer.ranks.group import new_view
+from adpsgd_node.trainer.rate import moments_size
 from adpsgd_node.trainer.rate.divided import DividedRate
 
 
@@ -22,11 +26,17 @@ def step(steps, part):
 
 
 def train(kind, parts, *, clips=False):
-    """Return how far weights move on gradients that are mostly noise, and the header."""
+    """Return how far weights move on gradients that are mostly noise, and the header. A path as a part restarts."""
     weights, steps, header = torch.zeros(50_000, requires_grad=True), new_steps(), new_view()
     optimizer, draws = kind([weights], lr=1.0), torch.Generator().manual_seed(0)
     rate, header.noise, header.divides = DividedRate([optimizer], steps, header, header), 1.0, 1
     for part in parts:
+        if not isinstance(part, int):
+            torch.save(capture([optimizer]), part)
+            optimizer, steps = kind([weights], lr=1.0), new_steps()
+            assert restore(str(part), [optimizer])
+            rate = DividedRate([optimizer], steps, header, header)
+            continue
         steps.divide(part, 8)
         weights.grad = 0.05 + torch.randn(len(weights), generator=draws) / part**0.5
         if clips:
@@ -45,6 +55,25 @@ def test_the_same_samples_move_the_weights_as_far_across_changes_of_the_part(kin
     moved, header = train(kind, [8] * 30 + [2] * 120 + [8] * 30, clips=clips)
     assert moved == pytest.approx(train(kind, [8] * 90, clips=clips)[0], rel=0.06)
     assert not header.keeps_whole
+
+
+@pytest.mark.parametrize("clips", [False, True])
+@pytest.mark.parametrize(("first", "then"), [([8] * 30, [2] * 120), ([2] * 120, [8] * 30)])
+def test_a_restart_with_another_part_moves_the_weights_as_far(tmp_path, first, then, clips):
+    moved, _ = train(torch.optim.Adam, [*first, tmp_path / "state.pt", *then], clips=clips)
+    assert moved == pytest.approx(train(torch.optim.Adam, first + then, clips=clips)[0], rel=0.01)
+
+
+@pytest.mark.parametrize(("stated", "size"), [(None, 1), ("4.0", 4), ("1e9", 32), ("nan", 1), ("-1", 1), ("x", 1)])
+def test_a_late_node_takes_the_size_of_the_moments_with_them(tmp_path, stated, size):
+    weights = torch.zeros(4, requires_grad=True)
+    weights.grad, optimizer = torch.ones(4), torch.optim.Adam([weights])
+    optimizer.step()
+    moments_size.followed(optimizer, 0).step(8)
+    tensors = {"0.0.exp_avg_sq": torch.ones(4), "0.0.step": torch.tensor(5000.0)}
+    save_file(tensors, tmp_path / "moments", stated and {"size.0": stated})
+    load_moments(tmp_path / "moments", [optimizer], 0)
+    assert moments_size.followed(optimizer, 1).step(8) ** 2 == pytest.approx(size, rel=0.01)
 
 
 def test_sgd_keeps_whole_steps_if_the_script_clips_its_parts(capsys):
