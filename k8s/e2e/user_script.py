@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import prometheus
-from kube import LABEL, SET, Status, alive, apply, check, kubectl, names, status, wait
+from kube import LABEL, OVERLAYS, SET, Status, alive, apply, check, kubectl, names, status, wait
 
 NAMESPACE = "adpsgd-e2e-script"
 SLEEP_S = 0.1
 """Each micro-batch sleeps for so long while the pods are scaled. Otherwise the run would end before a new pod starts.
 `--emulate-step-ms` does not serve, as it would make a divided step as long as a whole one."""
 LEAST_SPEED_UP = 1.2
-MAX_LOSS = 0.15
-"""The noise in the script's data alone gives 0.09, and a model that predicts the mean has more than 1."""
+MAX_LOSS_RATIO = 1.03
+"""Of the pods' held-out loss to that under plain Python, as in tests/integration/test_beside_one_machine.py."""
 LAST_LOSS = re.compile(r"step 2000: held-out loss ([\d.]+)")
 
 
@@ -27,8 +29,10 @@ def train(result: Status) -> None:
     _kubectl("scale", SET, "--replicas=2")
     wait("the script has trained", lambda: all(status(pod, NAMESPACE)["phase"] == "finished" for pod in names(2)))
     losses = [_last_loss(pod) for pod in names(2)]
-    check(f"their held-out losses are {losses}", max(losses) <= MAX_LOSS)
-    result["user_script"] = {"speed_ups": speed_ups, "loss": max(losses)}
+    printed = subprocess.check_output([sys.executable, OVERLAYS / "user-script/train.py"], text=True)
+    alone = float(LAST_LOSS.findall(printed)[0])
+    check(f"their held-out losses are {losses}, and one machine's is {alone}", max(losses) <= MAX_LOSS_RATIO * alone)
+    result["user_script"] = {"speed_ups": speed_ups, "loss": max(losses), "loss_alone": alone}
 
 
 def with_sleep(text: str) -> str:
