@@ -140,7 +140,7 @@ check-code: $(STAMP) build/types/adpsgd_cli
 	$(MAKE) --no-print-directory proto-check
 
 # Install the wheel into environments that users have, and train README's script on two nodes in each; needs micromamba.
-# ONLY=a,b: of conda-3.11, conda-3.14, torch-2.4, uv-3.13, colab, runpod and managed. ENVIRONMENTS=FOLDER keeps them for
+# ONLY=a,b: of conda-3.11, conda-3.14, torch-2.4, uv-3.13, colab and runpod. ENVIRONMENTS=FOLDER keeps them for
 # later runs, by default /var/tmp/adpsgd-node-pythons-UID; delete it to get newer versions.
 # FULL=1: with all of the script's data.
 check-pythons:

@@ -20,12 +20,19 @@ SOURCES = ("adpsgd_node", "cli", "pyproject.toml", "README.md", "LICENSE")
 INSTALL_LIMIT_S = 900.0
 """Limit of each command, as a channel may hang."""
 LOG_LINES = 30
+NO_TELEMETRY = {"WANDB_MODE": "disabled", "WANDB_ERROR_REPORTING": "false"}
 VERSIONS = """
 import importlib.metadata, pathlib, platform, sys, torch
 builder = "conda-forge" if pathlib.Path(sys.base_prefix, "conda-meta").exists() else sys.base_prefix
 libraries = [f"{name} {importlib.metadata.version(name)}" for name in ("numpy", "grpcio", "protobuf", "safetensors")]
 print(f"Python {platform.python_version()} ({builder})", f"torch {torch.__version__}", *libraries, sep=", ")
 """
+INSTALLED = """
+import importlib.metadata as metadata, json
+print(json.dumps({one.name: metadata.version(one.name) for one in metadata.distributions()}))
+"""
+SHIPPED_FILE = ".shipped"
+"""File in an image's environment with the versions that it had before the first installation of adpsgd-node."""
 
 
 class Failure(Exception):
@@ -51,11 +58,19 @@ class Environment:
     """Whether the machine's programs, such as its C compiler, are in PATH for installation and training."""
     unprivileged: bool = False
     """Train as the user `nobody` if root runs this check."""
+    ships: tuple[str, ...] = ()
+    """What pip adds to imitate a provider's image. The installation must then replace no package at all."""
+    of_system: tuple[str, ...] = ()
+    """Those packages that pip cannot remove, as they lack a list of their files, like Debian's."""
+    imports: tuple[str, ...] = ()
+    """Modules of the image that must still load after the installation."""
+    managed: bool = False
+    """Whether the Python refuses pip (PEP 668), so that the manual's venv with the system's packages is used."""
 
     def create(self, folder: Path) -> None:
         """Create the environment in `folder`, unless an earlier run has. Raises `Unavailable`."""
         prefix = folder / self.name
-        stamp, wanted = prefix / ".created", json.dumps([self.packages, self.uv_python])
+        stamp, wanted = prefix / ".created", json.dumps([self.packages, self.uv_python, *self.ships])
         if stamp.exists() and stamp.read_text() == wanted:
             return
         if not shutil.which("micromamba"):
@@ -70,6 +85,8 @@ class Environment:
                 # uv prefers a Python that `uv python install` has fetched, and otherwise finds conda-forge's in PATH.
                 venv = [conda / "bin/uv", "venv", "--no-project", "--no-python-downloads", f"--python={self.uv_python}"]
                 run([*venv, prefix], variables=os.environ | {"PATH": str(conda / "bin")})
+            if self.ships:
+                self._imitate_image(conda, prefix)
         except Failure as error:
             raise Unavailable(str(error)) from None
         stamp.write_text(wanted)
@@ -94,6 +111,8 @@ class Environment:
         (wheel,) = wheels.glob("*.whl")
         run([*uninstall, "adpsgd-node"], variables=variables, cwd=scratch)  # an earlier wheel has the same version
         run([*install, wheel, *(_pinned_libraries() if self.pinned else [])], variables=variables, cwd=scratch)
+        if self.ships:
+            self._check_image(folder / self.name)
 
     def path(self, folder: Path) -> str:
         """Return the PATH of this environment, once it is activated."""
@@ -111,8 +130,33 @@ class Environment:
         compiler = "a" if shutil.which("gcc", path=self.path(folder)) else "no"
         return f"{versions}; user {user.pw_uid if user else os.geteuid()}, {compiler} C compiler"
 
+    def _imitate_image(self, conda: Path, prefix: Path) -> None:
+        """Install the image's packages, and store the versions of all that it has."""
+        python = conda / "bin/python"
+        run([python, "-m", "pip", "install", *self.ships])
+        library = Path(run([python, "-I", "-c", "import os; print(os.__file__)"]).strip()).parent
+        for name in self.of_system:
+            (record,) = library.glob(f"site-packages/{name}-*.dist-info/RECORD")
+            record.unlink()
+        if self.managed:
+            (library / "EXTERNALLY-MANAGED").write_text("[externally-managed]\n")
+            run([python, "-m", "venv", "--system-site-packages", prefix])
+        (prefix / SHIPPED_FILE).write_text(json.dumps(_installed(prefix)))
+
+    def _check_image(self, prefix: Path) -> None:
+        """Raise `Failure` if the installation has removed, replaced or broken a package of the image."""
+        before, after = json.loads((prefix / SHIPPED_FILE).read_text()), _installed(prefix)
+        changed = [
+            f"{name} {old} by {after.get(name, 'nothing')}" for name, old in before.items() if after.get(name) != old
+        ]
+        if changed:
+            (prefix / ".created").unlink()  # the next check needs the image as it was
+            raise Failure(f"pip has replaced {', '.join(changed)}: admit the image's versions in pyproject.toml")
+        for module in self.imports:
+            run([prefix / "bin/python", "-I", "-c", f"import {module}"], variables=os.environ | NO_TELEMETRY)
+
     def _conda_prefix(self, folder: Path) -> Path:
-        return folder / (f"{self.name}-tools" if self.uv_python else self.name)
+        return folder / (f"{self.name}-tools" if self.uv_python or self.managed else self.name)
 
 
 def run(command: list[str | Path], *, variables: Mapping[str, str] | None = None, cwd: Path | None = None) -> str:
@@ -146,6 +190,11 @@ def copy_sources(target: Path) -> None:
             shutil.copy(ROOT / name, target)
 
 
+def _installed(prefix: Path) -> dict[str, str]:
+    """Return the version of each package that the Python of an environment finds."""
+    return json.loads(run([prefix / "bin/python", "-I", "-c", INSTALLED]))
+
+
 def _pins() -> dict[str, str]:
     """Return the versions in `constraints.txt`, by the names that `pyproject.toml` uses."""
     lines = re.findall(r"^([\w.-]+)==(\S+)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
@@ -164,4 +213,17 @@ ENVIRONMENTS = (
     Environment(name="conda-3.14", packages=("python=3.14", "pytorch-cpu", "pip"), unprivileged=True),
     Environment(name="torch-2.4", packages=("python=3.12", "pytorch-cpu=2.4", "pip"), compiler=False),
     Environment(name="uv-3.13", packages=("python=3.13", "uv"), uv_python="3.13"),
+    Environment(
+        name="colab",
+        packages=("python=3.12", "pytorch-cpu=2.4", "pip"),
+        ships=("protobuf==5.29.6", "wandb==0.23.1", "safetensors==0.4.2", "dnspython==2.4.2"),
+        imports=("wandb",),
+        managed=True,
+    ),
+    Environment(
+        name="runpod",
+        packages=("python=3.12", "pytorch-cpu=2.4", "pip"),
+        ships=("cryptography==41.0.7",),
+        of_system=("cryptography",),
+    ),
 )
