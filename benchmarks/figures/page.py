@@ -45,7 +45,10 @@ def with_origin(page: str, titles: Mapping[str, str], version: str) -> str:
     origins = {titles[name]: Origin(*origin) for name, *origin in MEASURED.findall(page)}
     versions = _grouped(origins, lambda origin: _version_words(origin.version))
     machines = _grouped(origins, lambda origin: origin.machine)
-    text = f"This page describes version {version}. {_sentence('with', versions)} {_sentence('on', machines)}"
+    measured = f"{_sentence('with', versions)} {_sentence('on', machines)}"
+    if len(versions) == len(machines) == 1:
+        measured = f"Its tables were measured with {next(iter(versions))}, on {next(iter(machines))}."
+    text = f"This page describes version {version}. {measured}"
     return _replaced(page, "origin", "<!-- origin -->", textwrap.fill(text, WIDTH, break_on_hyphens=False))
 
 

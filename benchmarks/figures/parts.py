@@ -171,7 +171,7 @@ def pretrained(result: Result) -> str:
         if alone := runs["alone"]:
             losses = ", ".join(f"{one['loss']:.4f}" for one in alone)
             if earlier := alone[0]["earlier_losses"]:
-                losses += f" (seed 0 earlier: {', '.join(f'{loss:.2f}' for loss in earlier)})"
+                losses += f" (before each epoch: {', '.join(f'{loss:.2f}' for loss in earlier)})"
             rows.insert(0, ["one machine", losses, "", alone[0]["steps"], ""])
         lines += [[title if row is rows[0] else "", *row] for row in rows]
     columns = ["held-out loss", "beside the worse seed (speed-up in steps)", "steps", "steps between exchanges"]

@@ -88,8 +88,7 @@ def visible(page: str) -> str:
 
 def test_a_whole_run_replaces_the_blocks_and_names_version_and_machine_once(bench: Bench, tmp_path: Path) -> None:
     assert visible(bench.run()) == (
-        "# Page This page describes version 2.0. All tables were measured with version 2.0. "
-        "All tables were measured on new machine. "
+        "# Page This page describes version 2.0. Its tables were measured with version 2.0, on new machine. "
         f"Before. cat {tmp_path}/a value 1 Between. cat {tmp_path}/a-b value 1"
     )
 
@@ -122,7 +121,7 @@ def test_a_benchmark_with_a_store_of_its_own_names_its_commit(bench: Bench) -> N
     bench.measures(value=1, commit="444")
     page = bench.run()
     assert "<!-- a: commit 444; version 1.0+; new machine -->" in page
-    assert "All tables were measured with a development version after 1.0." in visible(page)
+    assert "Its tables were measured with a development version after 1.0, on" in visible(page)
 
 
 def test_a_block_goes_into_the_page_that_has_it(bench: Bench, tmp_path: Path) -> None:
@@ -132,7 +131,7 @@ def test_a_block_goes_into_the_page_that_has_it(bench: Bench, tmp_path: Path) ->
 
 def test_a_new_version_reaches_the_pages_without_any_result(bench: Bench) -> None:
     bench.version = "3.0"
-    assert "describes version 3.0. All tables were measured with version 1.0." in visible(bench.run("--stored"))
+    assert "describes version 3.0. Its tables were measured with version 1.0, on" in visible(bench.run("--stored"))
 
 
 def test_a_small_run_touches_neither_the_page_nor_real_results(bench: Bench, tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ def test_nodes_are_compared_with_the_worse_seed_and_by_the_node_with_the_most_st
     bench.measure([*ROW, "lora-2-no-extra-samples"])
     assert code.parts.pretrained(bench.table.results()).splitlines()[2:] == [
         "| distilgpt2 with LoRA, Trainer, one epoch | 2 nodes `--no-extra-samples` | 0.5100 |  | 560, 600 | 2.0 |",
-        "| all of ResNet-18, SGD | one machine | 0.4000, 0.5000 (seed 0 earlier: 2.30, 0.60) |  | 960 |  |",
+        "| all of ResNet-18, SGD | one machine | 0.4000, 0.5000 (before each epoch: 2.30, 0.60) |  | 960 |  |",
         "|  | 2 nodes | 0.5100 | +2.0 % (1.60) | 560, 600 | 2.0 |",
     ]
 
