@@ -30,6 +30,7 @@ __all__ = [
     "ENVIRONMENT_PREFIX",
     "JOIN_VARIABLE",
     "REPEATED_VARIABLE",
+    "SCRIPT_FOLDER_VARIABLE",
     "Setting",
     "auto_options",
     "child_environment",
@@ -45,6 +46,7 @@ __all__ = [
     "mapped_address",
     "runtime_dir",
     "runtime_dirs",
+    "script_folder",
     "settings",
     "supports_control_sequences",
     "trainer_fd",
@@ -59,6 +61,8 @@ AUTO_VARIABLE = "_ADPSGD_AUTO_OPTIONS"
 """Carries `AutoOptions` from a node to its script. Launchers pass the environment on to all ranks."""
 REPEATED_VARIABLE = "_ADPSGD_REPEATED"
 """Set for a script that runs again although its run is finished."""
+SCRIPT_FOLDER_VARIABLE = "_ADPSGD_SCRIPT_FOLDER"
+"""Carries the folder in which a node keeps its script's files, as the script may clear them before it joins."""
 
 _CONFIG = "ADPSGD_CONFIG"
 _TRAINER_FD = "ADPSGD_TRAINER_FD"
@@ -244,6 +248,12 @@ def auto_options(environ: Mapping[str, str] | None = None) -> AutoOptions:
 def is_repeated() -> bool:
     """Return whether the node has started this script only for its code after the loop, as the run is finished."""
     return REPEATED_VARIABLE in os.environ
+
+
+def script_folder(environ: Mapping[str, str] | None = None) -> Path | None:
+    """Return the folder of `SCRIPT_FOLDER_VARIABLE`; None unless a node has started this process as its rank 0."""
+    text = (os.environ if environ is None else environ).get(SCRIPT_FOLDER_VARIABLE)
+    return Path(text) if text and not launched_rank(environ)[0] else None
 
 
 def is_launched(environ: Mapping[str, str] | None = None) -> bool:

@@ -31,8 +31,9 @@ from adpsgd_node.auto import batch_reader, children
 from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.auto.libraries import LIBRARIES
-from adpsgd_node.config import is_repeated
+from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.file_watch import WATCHED, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.patches import Patch
 
@@ -58,6 +59,7 @@ def main() -> None:
     follows = is_module or not _calls_join(words[0])
     _watch_imports(run, patches=follows)
     if follows:
+        watch_files(script_folder())
         children.watch_children()
         rewriting.rewrite_imports()
     if os.isatty(0) and not os.isatty(1):
@@ -135,6 +137,8 @@ def _end(error: BaseException | None) -> None:
     if children.is_fork():
         return
     succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+    if succeeded:
+        WATCHED.script_succeeded()
     never_trained = children.is_watching()
     try:
         if not isinstance(error, ConfigError):  # else the child's refusal may be this very error

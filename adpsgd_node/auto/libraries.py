@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
@@ -15,9 +14,9 @@ from typing import Any
 
 from adpsgd_node.auto import children
 from adpsgd_node.auto.original_code import patch_hasher, patch_numba
-from adpsgd_node.auto.saved_models import NotedFiles
+from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.system import kept_files
+from adpsgd_node.system import file_watch
 from adpsgd_node.system.patches import Patch
 
 _AUTO = str(Path(__file__).with_name("__main__.py"))
@@ -30,26 +29,13 @@ def _patch_torch(_torch: ModuleType, run: str) -> None:
 
 
 def _patch_saving(module: ModuleType, _run: str) -> None:
-    """Protect the script's saved models from the moment at which it imports torch or safetensors.
+    """Watch the script's saved models from the moment at which it imports torch or safetensors.
 
-    The node would patch the same functions when the script first skips an epoch. That is too late for a script that has
-    bound one of them to a name of its own, as by `from torch import save`.
+    The node would patch the same functions when the script joins. That is too late for a script that has bound one of
+    them to a name of its own, as by `from torch import save`.
     """
-    kept_files.patch(module, _files_of_process())
-
-
-@functools.cache
-def _files_of_process() -> NotedFiles:
-    def is_skipping() -> bool:
-        is_skipped = getattr(sys.modules.get("adpsgd_node.trainer.join"), "epoch_is_skipped", None)
-        return is_skipped is not None and bool(is_skipped())
-
-    def tell(message: str) -> None:
-        from adpsgd_node.trainer.reporting.warning import inform
-
-        inform(message)
-
-    return NotedFiles(is_skipping, tell)
+    file_watch.WATCHED.saves = SAVED
+    file_watch.patch(module)
 
 
 def _patch_torchdata(torchdata: ModuleType, _run: str) -> None:

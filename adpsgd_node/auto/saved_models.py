@@ -12,14 +12,12 @@ This module is imported while torch is, so it must not import the trainer before
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from adpsgd_node.system.kept_files import KeptFiles, is_called_by_node
+from adpsgd_node.system.file_watch import WATCHED, is_called_by_node
 
 if TYPE_CHECKING:
     from torch import nn
@@ -28,8 +26,6 @@ if TYPE_CHECKING:
 
 MAX_FILES = 16
 """Most files of each kind that are remembered. A script may remove its latest ones."""
-MAX_OBJECTS, MAX_ITEMS = 20_000, 500
-"""Most objects that are searched for a weight in one save, and most items of each container among them."""
 _ARCHIVES = (b"\x80", b"PK")
 """The first bytes of a pickle, and of a zip file such as numpy writes."""
 
@@ -56,15 +52,20 @@ class SavedModels:
         """Begin to note the saves of the model with which the script has joined."""
         from torch.nn.parameter import is_lazy
 
+        from adpsgd_node.trainer.search import weight_shapes
+
         self._node, self._pid = node, os.getpid()
         parameters = [one for one in model.parameters() if not is_lazy(one)]
-        shapes = {tuple(one.shape) for one in parameters}
-        self._shapes = {shape for shape in shapes if len(shape) > 1} or shapes  # any list may be as long as a bias
+        self._shapes = weight_shapes(model)
         self._elements = sum(one.numel() for one in parameters if one.requires_grad)
 
     def saved(self, content: object, target: object) -> None:
         """Note that torch or safetensors has written `content` to a path, an open file or a buffer."""
-        if (save := self._now(target)) is not None and _has_weight(content, self._shapes):
+        if (save := self._now(target)) is None:
+            return
+        from adpsgd_node.trainer.search import has_weight
+
+        if has_weight(content, self._shapes):
             self._in_memory = None if save.path else save
             if save.path:
                 self._models.append(save)
@@ -109,7 +110,9 @@ class SavedModels:
             return None
         from adpsgd_node.trainer.node import final_result
 
-        return _Save(_path_of(target), None if final_result(self._node) else self._node.step)
+        if (path := _path_of(target)) and WATCHED.files is not None and path in WATCHED.files.protected:
+            return None  # the earlier file will be put back
+        return _Save(path, None if final_result(self._node) else self._node.step)
 
     def _may_be_model(self, path: str) -> bool:
         """Return whether a file is a pickle or an archive with room for the trained parameters, at 16 bits each."""
@@ -123,32 +126,6 @@ class SavedModels:
 SAVED = SavedModels()
 
 
-class NotedFiles(KeptFiles):
-    """Also tells `SAVED` of each file that is really written, and not kept as it was."""
-
-    def save(self, save: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
-        def noted(*given: Any, **named: Any) -> Any:
-            result = save(*given, **named)
-            target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
-            SAVED.saved(given[0] if given else named, target)
-            return result
-
-        return super().save(noted, *given, **named)
-
-    def open(self, open_: Callable[..., Any], /, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
-        opened = super().open(open_, file, mode, *given, **named)
-        if "w" in mode and "b" in mode:
-            SAVED.opened(opened)
-        return opened
-
-    def rename(self, rename: Callable[..., None], /, src: Any, dst: Any, **folders: int | None) -> None:
-        def noted(src: Any, dst: Any, **folders: int | None) -> None:
-            SAVED.renamed(src, dst)  # first, as `shutil.move` copies the file if this call fails
-            rename(src, dst, **folders)
-
-        super().rename(noted, src, dst, **folders)
-
-
 def _path_of(target: Any) -> str:
     """Return the absolute path of a name or an open file; empty for a buffer in memory, or a file without a name."""
     with contextlib.suppress(AttributeError, OSError, TypeError, ValueError):
@@ -157,28 +134,3 @@ def _path_of(target: Any) -> str:
         if os.fstat(descriptor := target.fileno()).st_nlink:
             return os.readlink(f"/proc/self/fd/{descriptor}")
     return ""
-
-
-def _has_weight(content: object, shapes: Collection[tuple[int, ...]]) -> bool:
-    """Return whether `content` has a tensor of one of these shapes, outside the state of an optimizer."""
-    import torch
-
-    found: list[Any] = [content]
-    for one in found:  # the list grows meanwhile, so this searches level by level
-        if isinstance(one, torch.Tensor):
-            shape = None if one.is_nested or torch.nn.parameter.is_lazy(one) else one.shape
-        elif type(one).__name__ == "TensorSpec":  # safetensors describes a tensor so, or in earlier versions by a dict
-            shape = one.shape
-        else:
-            shape = one.get("shape") if type(one) is dict else None
-        if isinstance(shape, list | tuple) and all(type(size) is int for size in shape) and tuple(shape) in shapes:
-            return True
-        if isinstance(one, torch.nn.Module):
-            inner: Any = one.parameters()
-        elif isinstance(one, list | tuple):
-            inner = one
-        else:
-            fields: Mapping[Any, Any] = one if isinstance(one, dict) else getattr(one, "__dict__", {})
-            inner = () if "param_groups" in fields else fields.values()
-        found += itertools.islice(inner, min(MAX_ITEMS, MAX_OBJECTS - len(found)))
-    return False

@@ -16,7 +16,9 @@ from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run_state import RunState
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.system.aside_file import put_all_back
 from adpsgd_node.system.file_sync import sync_folder
+from adpsgd_node.system.written_files import SCRIPT_FOLDER
 
 CHECKPOINTS = "checkpoints"
 EARLIER = "earlier"
@@ -95,6 +97,7 @@ def reset_run(folder: RunFolder, generation: int) -> Path | None:
     if lock is None:
         raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
     with contextlib.closing(lock):
+        put_all_back(checkpoints / SCRIPT_FOLDER)  # a file for which that fails is moved along with this folder
         aside = move_aside(folder.path, checkpoints)
         old, state = folder.record, RunState(generation=generation)
         write_run(
@@ -117,7 +120,7 @@ def move_aside(output: Path, checkpoints: Path, *, results: bool = True) -> Path
     target = output / EARLIER / number
     for path in files:
         _move(path, target)
-    for path in numbered:
+    for path in [*numbered, *checkpoints.glob(SCRIPT_FOLDER)]:
         _move(path, checkpoints / EARLIER / number)
     return target if files else checkpoints / EARLIER / number
 

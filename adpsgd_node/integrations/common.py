@@ -222,18 +222,19 @@ class OwnBestWarning:
     There is no warning if this process has seen all of the run's training: from the start, and as the only node.
     """
 
-    def __init__(self, loop: Loop, chooser: str, advice: str) -> None:
+    def __init__(self, loop: Loop, chooser: str, advice: str, *, remembers: bool = False) -> None:
         """Prepare the warning.
 
         chooser: the setting that chooses the checkpoint, as the script writes it.
         advice: a sentence on how to get the run's best model.
+        remembers: whether the framework also knows the evaluations of this node's earlier starts.
         """
         self._loop = loop
-        self._began_late = loop.progress().samples > 0
+        self._began_late = loop.progress().samples > 0 and not remembers
         self._message: str | None = (
-            f"{chooser} chooses the best checkpoint only among the evaluations that this node has made since its "
-            f"start. If the script loads that checkpoint, each node has another model and reports other results. "
-            f"{advice}"
+            f"{chooser} chooses the best checkpoint only among the evaluations that this node has made"
+            f"{'' if remembers else ' since its start'}. If the script loads that checkpoint, each node has "
+            f"another model and reports other results. {advice}"
         )
 
     def chose(self) -> None:

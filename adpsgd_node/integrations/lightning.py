@@ -1,13 +1,14 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
 The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
-Five helpers adapt what Lightning would otherwise decide for one machine alone:
+Six helpers adapt what Lightning would otherwise decide for one machine alone:
 
 - `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
 - `DividedFit`, in `lightning_division`, gives each step only this node's part of its micro-batches.
 - `FinalAverage`, in `lightning_average`, makes `StochasticWeightAveraging` end with the run.
 - `RunEnding` applies early stopping and the choice of the best model to the whole run.
 - `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
+- `keep_callbacks`, in `lightning_memory`, keeps the best checkpoints and the patience through a restart.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_sa
 from adpsgd_node.integrations.lightning_average import FinalAverage
 from adpsgd_node.integrations.lightning_division import DividedFit, divide_fit
 from adpsgd_node.integrations.lightning_length import RunLength
+from adpsgd_node.integrations.lightning_memory import COUNTERS, keep_callbacks
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.system.patches import Patch
@@ -42,8 +44,6 @@ _CHECKPOINT = "run-best.ckpt"
 """Name of the Lightning checkpoint in which the run's best model is saved."""
 _EVENTS = ("on_train_epoch_end", "on_validation_end")
 """Events at which early stopping checks its metric."""
-_COUNTERS = ("step", "epoch")
-"""What a `ModelCheckpoint` monitors to keep the newest checkpoints instead of the best."""
 _ADVICE = (
     "To end with the run's best model on all nodes, write `from adpsgd_node.integrations.lightning import "
     "AdpsgdCallback`, and add `AdpsgdCallback(load_best_model_at_end=True)` to the Trainer's callbacks"
@@ -106,9 +106,10 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         for saver in callbacks_of(trainer, "Checkpoint"):
             if folder := getattr(saver, "dirpath", None):
                 saver.dirpath = own_folder(node, str(folder))
+        remembers = keep_callbacks(trainer, loop_of(node))
         self._average = FinalAverage(trainer, node)
         self._assign(trainer, node)
-        self._ending = RunEnding(trainer, node, load_best=self._load_best)
+        self._ending = RunEnding(trainer, node, load_best=self._load_best, remembers=remembers)
         step_samples = options["batch_size"] * trainer.world_size
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
         self._replayed = ReplayedEpochs(trainer)
@@ -272,10 +273,12 @@ class RunEnding:
     `ModelCheckpoint(monitor=...)`.
     """
 
-    def __init__(self, trainer: Any, node: Node, *, load_best: bool = False) -> None:
+    def __init__(self, trainer: Any, node: Node, *, load_best: bool = False, remembers: bool = False) -> None:
         """Make the Trainer's `EarlyStopping` callbacks vote.
 
         Raises `ConfigError` for `load_best` without a `ModelCheckpoint(monitor=...)`.
+
+        remembers: whether the callbacks have the state of the script's earlier start.
         """
         self._node = node
         savers = [each for each in callbacks_of(trainer, "ModelCheckpoint") if each.monitor is not None]
@@ -286,9 +289,10 @@ class RunEnding:
             )
         self._saver = savers[0] if load_best else None
         self._own_best: OwnBestWarning | None = None
-        metrics = [saver.monitor for saver in savers if saver.save_top_k and saver.monitor not in _COUNTERS]
+        metrics = [saver.monitor for saver in savers if saver.save_top_k and saver.monitor not in COUNTERS]
         if metrics and not load_best:
-            self._own_best = OwnBestWarning(loop_of(node), f"ModelCheckpoint(monitor={metrics[0]!r})", _ADVICE)
+            chooser = f"ModelCheckpoint(monitor={metrics[0]!r})"
+            self._own_best = OwnBestWarning(loop_of(node), chooser, _ADVICE, remembers=remembers)
         self._stoppers = callbacks_of(trainer, "EarlyStopping")
         for stopper in self._stoppers:
             override(stopper, Patch.EARLY_STOPPING, **{name: self._voting(stopper, name) for name in _EVENTS})
@@ -310,6 +314,7 @@ class RunEnding:
 
     def finish(self, trainer: Any) -> None:
         """Finish the node, and make `ckpt_path="best"` refer to the run's best model."""
+        loop_of(self._node).memory.remember(always=True)  # the code after `fit` may fail, and run again
         result = self._node.finish()
         self.close()
         best = read_best(self._node.output / BEST_FILE, self._node.run_id) if result.best else None

@@ -7,6 +7,8 @@
   how the script takes its batches.
 - `flow` traces a round of the training loop into a `graph`, from which `uses` lists what the rate and the loss depend
   on. `habits` judges the other branches, and `stages` whether more training follows the loop.
+- `loop_data` chooses the variables that a restart must give back, from the `updates` in the `loop_code`. `places` reads
+  and sets them.
 
 This package does not import torch, as `--auto` uses it before the script has done so.
 """

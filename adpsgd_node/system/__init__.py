@@ -8,5 +8,6 @@ handle the differences, so that their callers need not:
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
 - `patches` lists each function that adpsgd-node replaces in a script's process.
-- `kept_files` replaces the functions that write files, so that a script cannot overwrite its saved models.
+- `file_watch` replaces the functions by which a script uses files. `written_files` records which files it writes, and
+  `kept_files` protects these after a restart, each as an `aside_file`.
 """

@@ -51,8 +51,9 @@ class Patch(enum.Enum):
     KERAS = Scope.AUTO, "`Model.fit` of Keras", "refuse a backend other than torch at once"
     FILES = (
         Scope.ALL,
-        "`torch.save`, `serialize_file` of safetensors, `open`, `os.replace` and `os.rename`",
-        "keep saved models in skipped epochs, and note the last save. Without `--auto`, only once an epoch is skipped",
+        "`torch.save`, `serialize_file` of safetensors, `open`, and `rename`, `replace`, `remove`, `unlink`, `link`, "
+        "`symlink` and `mkdir` of os",
+        "keep the script's files through a restart, and note the last save",
     )
     NO_OP_STEP = (
         Scope.ALL,

@@ -18,18 +18,17 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-import safetensors.torch
 import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
-from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Passes, PassForm
+from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
-from adpsgd_node.system.kept_files import KeptFiles, is_patched, patch_for_a_while
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
@@ -41,6 +40,7 @@ from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.memory.script_memory import MemoryHost, Point, ScriptMemory
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
@@ -50,7 +50,6 @@ from adpsgd_node.trainer.reference import OwnBatch
 from adpsgd_node.trainer.reporting.script_log import mark_ended
 from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
-from adpsgd_node.trainer.reporting.warning import inform
 from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
@@ -93,6 +92,8 @@ class LoopHost:
     keeps_best: Callable[[], bool]
     """Returns whether the script's last evaluation may still choose the run's model."""
     vote_to_end: Callable[[], None]
+    script_folder: str
+    """See `Attached.script_folder`."""
 
 
 class LoopListener(Protocol):
@@ -161,11 +162,10 @@ class Loop:
         """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
         self._first_batches: ChosenBatches | None = None
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
-        self._release_files: Callable[[], None] = _nothing
-        """Undoes `_keep_files`."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
+        self.memory = ScriptMemory(self._memory_host())
 
     def drive_by(self, driver: Driver) -> Driver:
         """Replace the loop's driver, once the script has shown which kind of loop it has. Return the new driver."""
@@ -300,6 +300,10 @@ class Loop:
         Raises `SystemExit` if the node leaves the run, unless the loop asks `should_stop`, and so ends by itself.
         """
         more = self._has_batch(drawing)
+        if not drawing.this.taken:
+            self._before_first_batch(drawing.this)
+        elif self.host.header.save_state > self.memory.request:
+            self.remember()
         if not self.driver.asks_to_stop:
             self.host.between_batches()
         return more
@@ -337,6 +341,7 @@ class Loop:
             return
         try:
             while self._has_batch(drawing):
+                self.memory.is_due |= not drawing.this.taken
                 drawing.take()
                 yield order().indices(drawing.this.batches[drawing.this.taken - 1].spans)
         finally:
@@ -393,6 +398,8 @@ class Loop:
         """
         key = self.passes.trained, -next(self._decisions)  # no batch has a negative number
         relayed = self.host.source.relay(key, lambda: Batch(Kind.NO_OP, (), decision()))
+        if self.host.header.save_state > self.memory.request:
+            self.remember()
         self.host.between_batches()
         return decision() if relayed is None else relayed.reached
 
@@ -413,12 +420,16 @@ class Loop:
         steps, passes = self.steps, self.passes
         if steps.detached:
             steps.begin(no_op=self._skips_step)
+            if self.memory.is_watching:
+                self.memory.before_step(trains=not steps.no_op, skips=steps.no_op)
             return steps.no_op
         if not steps.made:
             self.rates.begin(replays=False)
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
-        if steps.no_op and not is_patched() and self.skipping:
-            self._keep_files()
+        if steps.no_op or self.memory.is_watching:
+            self.memory.before_step(trains=not steps.no_op, skips=steps.no_op and (self.skipping or self.run().ended))
+        if steps.tried - steps.awaited_at <= 1:  # the script may validate before its next step
+            self.memory.is_due = True
         if self.driver.start_is_open:
             self.driver.settle_start()
         if first_of_pass := passes.current is not None and not passes.current.stepped:
@@ -461,6 +472,11 @@ class Loop:
         if self.driver.target_is_open:
             self.driver.update_target()
 
+    def remember(self, epoch: int | None = None) -> None:
+        """Store the script's own data for a restart; see `ScriptMemory.remember`."""
+        if not (self.steps.no_op and self.run().ended):  # else the loop is ahead of the run
+            self.memory.remember(epoch=epoch)
+
     def finish(self) -> None:
         """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
         self.passes.finish()
@@ -485,7 +501,7 @@ class Loop:
         if self._first_batches is not None:
             self._first_batches.close()
         self.own_batch.close()
-        self._release_files()
+        self.memory.close(finished=finished)
         if self._finished:
             optimizers, counted = self._training.optimizers, self._training.counted_index
             StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
@@ -518,10 +534,39 @@ class Loop:
                 mark_ended(self.host.header)
         return False
 
-    def _keep_files(self) -> None:
-        """Keep the script from overwriting its saved models while it skips. Under `--auto`, that is done already."""
-        files = KeptFiles(lambda: self.skipping, inform)
-        self._release_files = patch_for_a_while([torch.serialization, safetensors.torch], files)
+    def _before_first_batch(self, this: Pass) -> None:
+        """Update the script's memory if this pass follows the training pass, whose epoch is then complete."""
+        if (last := self.passes.current) is not None and last.closed:
+            if self.memory.is_watching and not (this.no_op or this.after_end or self._skips_step):
+                self.memory.before_training_pass()
+            self.remember(this.epoch)
+
+    def _memory_host(self) -> MemoryHost:
+        host, passes = self.host, self.passes
+
+        def point() -> Point:
+            step, counters = self.driver.counted()
+            by_epochs = passes.shape is not None and not (passes.shape.endless or self._jumps)
+            resumed = not passes.earlier_epochs and (self.restored.by_script or passes.first_epoch > 0)
+            epoch = passes.epoch if by_epochs else -1
+            return Point(epoch, step, self.run().progress, counters, resumed, self.driver.by_framework)
+
+        def agree(answer: bool) -> bool:
+            key = passes.trained, -next(self._decisions)
+            relayed = host.source.relay(key, lambda: Batch(Kind.PADDING, (), answer))
+            return answer if relayed is None else bool(relayed.reached)
+
+        return MemoryHost(
+            folder=Path(host.script_folder) if host.script_folder else None,
+            model=self._training.model,
+            header=host.header,
+            edits=self.restored.edits,
+            leads=not self.rank.index,
+            is_later_stage=passes.earlier_epochs > 0,
+            point=point,
+            is_leaving=lambda: self.is_leaving,
+            agree=agree,
+        )
 
     def _rate_is_unproven(self) -> bool:
         """Return whether the next step must be a no-op step, because its learning rate would be a guess.

@@ -738,6 +738,7 @@ class Node:
             finish=self.finish,
             keeps_best=lambda: self._keeps_best,
             vote_to_end=functools.partial(self.end_run, vote=True),
+            script_folder=self._connection.attached.script_folder,
         )
 
     def _progress(self) -> Progress:

@@ -92,6 +92,8 @@ class Step:
         if self._is_timed:
             self._timed_s = -self._bookkeeping_clock()
         self.loads.before_step()
+        if (memory := self.loop.memory).is_due or self._header.save_state > memory.request:
+            self.loop.remember()
         self.saver.before_step()
         if self.view.leaving:
             self.leave_if_told()  # for a loop that does not check `should_stop`

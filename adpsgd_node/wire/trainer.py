@@ -197,6 +197,8 @@ class Attached:
     target_steps: Annotated[int, TOTAL] = 0
     """Value of `--steps`; 0: not given. The trainer converts it to samples, and writes them to `Header.script_target`
     in place of any length that the script suggests."""
+    script_folder: str = ""
+    """Folder in which the trainer keeps the script's own files and data for a restart; empty: keep none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -180,3 +180,46 @@ async def test_the_same_command_continues_an_open_run_at_the_rate_of_its_progres
         assert last_line in node.text()
     rates = [step["rate"] for step in steps_in(notes)]
     assert rates == pytest.approx([RATE * (1 - step / STEPS) for step in range(STEPS)])
+
+
+KEEPS_FILES = """
+import os, shutil, signal, sys, torch
+from torch.utils.data import DataLoader
+os.chdir(sys.argv[1])
+start = len(os.listdir("starts"))
+os.mkdir(f"starts/{start}")
+shutil.rmtree("files", ignore_errors=True)
+os.mkdir("files")
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+def main():
+    best, history, log = 99, [], open("files/log", "w")
+    for epoch in range(6):
+        for batch in DataLoader(range(40), 4):
+            optimizer.zero_grad()
+            (-model(torch.ones(1))).sum().backward()
+            optimizer.step()
+            if start == 0 and model.weight.item() == 45:
+                sys.exit(0)
+        history.append(loss := abs(round(model.weight.item() / 10) - 2))
+        print(loss, file=log)
+        if loss < best:
+            best = loss
+            torch.save(loss, "files/best.pt")
+        if start == 1 and epoch == 2:
+            os.kill(os.getpid(), signal.SIGKILL)
+    print("result:", best, torch.load("files/best.pt"), history)
+main()
+"""
+"""Each step adds 1 to the weight. Its first start ends in the fifth epoch, and its second is killed while it skips."""
+
+
+async def test_a_stop_and_a_kill_leave_the_scripts_files_and_its_best(nodes: Nodes) -> None:
+    (nodes.folder / "starts").mkdir()
+    words = [written(nodes, KEEPS_FILES), str(nodes.folder)]
+    for _ in range(2):
+        node = nodes.start("a", "--auto", f"--output={nodes.folder / 'out'}", script=words)
+        assert await node.ended() == 0, node.text()
+    assert "result: 0 0 [1, 0, 1, 2, 3, 4]" in node.text()
+    assert (nodes.folder / "files/log").read_text().split() == list("101234")

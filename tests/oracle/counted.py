@@ -141,6 +141,7 @@ BY_BATCH = ("micro-batches", *OVER_EPOCHS)
 def counted_loop(habits: Habits) -> str:
     """Return the script's training. With `schedule="step"`, a scheduler sets its rate, and else its counter does."""
     text = _BEGIN.replace("AFTER_STEP", "scheduler.step()" if habits.schedule == "step" else "")
+    text += "        keeper.keep(step)\n\n" * habits.keeps
     if habits.schedule == "step":
         text += "scheduler, set_rate = lr_scheduler.CosineAnnealingLR(optimizer, STEPS), lambda step: None\n"
     return text + SUPPLIES[habits.sampler].replace("WORKERS", str(habits.workers)) + _loop(habits)

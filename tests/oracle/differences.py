@@ -9,6 +9,7 @@ from itertools import accumulate, groupby, pairwise
 
 from oracle.counted import SINGLE
 from oracle.habits import FRAMEWORKS
+from oracle.keeping import lost_work
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
@@ -362,6 +363,8 @@ def _reports(trial: Trial) -> Iterator[Difference]:
     """Yield the differences in what the scripts print and save."""
     for name, notes in trial.nodes.items():
         shown, overwritten, idle, trained = [], [], 0, False
+        replaced = [epoch for note in _of(notes, "replaced") for epoch in note["epochs"]]
+        yield from (("kept", f"{name}: {what}") for what in lost_work(notes))
         for note in _last_start(notes):
             if note["kind"] == "step":
                 trained |= note["changed"]
@@ -370,7 +373,7 @@ def _reports(trial: Trial) -> Iterator[Difference]:
                 idle += not has_trained
             elif note["kind"] == "mean" and has_trained:
                 shown.append(note["shown"])
-            elif note["kind"] == "saved" and note["again"] and not has_trained:
+            elif note["kind"] == "saved" and note["epoch"] in replaced and not has_trained:
                 overwritten.append(note["epoch"])
         # A script that trains only one epoch has no second one, by which it would have to be warned.
         if len(shown) > 1 and min(shown) < 0.9:

@@ -41,6 +41,7 @@ def draw(seed: int) -> Habits:
             schedule="linear" if habits.schedule in ("hand by step", "plateau") else habits.schedule,
             event=one_of(*EVENTS, *RETURNS),
             event_at=one_of(0.3, 0.6, 0.6, 0.8),
+            keeps=True,
             saves=rng.random() < 0.15,
             notes_buffers=rng.random() < 0.5,
         )
@@ -58,11 +59,11 @@ def draw_respelled(seed: int) -> Habits:
         habits = replace(habits, hand_rate=["", *HAND_RATES][seed % (1 + len(HAND_RATES))])
     # Only --auto can change a loop's range. With `node.loader`, the script itself must stop at the end of a pass.
     reading = ("", "generator", "generator", "next" * (habits.joins == "auto"))
-    text = files(habits)
+    text = files(replace(habits, keeps=False))  # a word counts only if it changes the training itself
     for choices in (reading, ("", "nested"), ("", "method", "module"), ("", "return", "stages")):
         if word := rng.choice(choices):
             other = replace(habits, spelling=(*habits.spelling, word))
-            if (changed := files(other)) != text:
+            if (changed := files(replace(other, keeps=False))) != text:
                 habits, text = other, changed
     return replace(habits, spelling=habits.spelling + rng.choice([(), ("renamed",)]))
 
@@ -85,6 +86,7 @@ def draw_divided(seed: int) -> Habits:
             schedule=one_of("step", "linear", "warm-up", "batch", "epoch"),
             wrapper=one_of("", "", "reads ahead"),
             workers=one_of(0, 0, 0, 1),
+            keeps=True,
             short_first_step=one_of(False, False, True),
             resumes=one_of(False, False, True),
             target=one_of(False, True),
@@ -103,6 +105,7 @@ def _counted(one_of: Choose, supplies: tuple[str, ...]) -> Habits:
     sampler = one_of(*supplies)
     return Habits(
         loop="counted",
+        keeps=True,
         counter=one_of(*(name for name in LOOPS if (name in OVER_EPOCHS) == (sampler == "shuffle"))),
         sampler=sampler,
         size=640,

@@ -75,6 +75,8 @@ class Habits:
     """Whether it reports an epoch's mean as `sum / len(loader)`."""
     saves: bool = False
     """Whether it writes a file for each epoch."""
+    keeps: bool = False
+    """Whether it keeps a best model, a history, a log and its last two checkpoints; see `keeping.py`."""
     notes_buffers: bool = False
     """Whether it notes BatchNorm's statistics after each epoch, and at its end."""
     hand_rate: str = ""

@@ -58,6 +58,12 @@ CAVEATS = (
         lambda habits: habits.event != "none" and habits.joins != "auto",
         lambda _: {"files"},
     ),
+    # A stop may fall between the script's save of its best model and its next batch. The warning excuses no loss.
+    Caveat(
+        "has changed since the score was stored",
+        lambda habits: habits.keeps and habits.event not in ("none", "slow", "late"),
+        lambda _: set(),
+    ),
     Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
     # The script averages only one tensor of its copy, so the node cannot follow that average, and rightly says so.
     Caveat("moving average .* may lag", lambda habits: habits.second == "ema", lambda _: set()),

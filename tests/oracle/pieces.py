@@ -108,8 +108,11 @@ NOTE_BUFFERS = 'note("buffers", batches=int(model[1].num_batches_tracked), mean=
 # A file that a kill has left unfinished is no zip file, and is rightly written again.
 SAVE = """import zipfile
 existed = zipfile.is_zipfile(file := f"{folder}/{name}-{epoch}.saved")
-torch.save(mark := os.urandom(8).hex(), file)
-note("saved", epoch=epoch, again=existed and torch.load(file) == mark)"""
+torch.save({"again": existed}, file)
+note("saved", epoch=epoch)"""
+
+NOTE_SAVED = """epoch_files = {at: f"{folder}/{name}-{at}.saved" for at in range(EPOCHS)}
+note("replaced", epochs=[at for at, one in epoch_files.items() if os.path.exists(one) and torch.load(one)["again"]])"""
 
 NOTE_LAST_FILE = """last_file = torch.load(f"{folder}/{name}.pt")
 note("last file", weights=last_file["model"]["0.weight"].flatten().tolist())"""

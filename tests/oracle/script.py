@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import textwrap
 
-from oracle import pieces
+from oracle import keeping, pieces
 from oracle.counted import counted_loop
 from oracle.habits import EVENT_AT, FRAMEWORKS, TIME_LIMITS, Habits
 from oracle.spelling import respell
@@ -25,7 +25,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset, Weig
 
 folder, name, pause = sys.argv[1], sys.argv[2], float(sys.argv[3])
 rank = int(os.environ.get("RANK", 0))
-notes = open(f"{folder}/{name}.jsonl", "a")
+# A node does not see `os.open`, and so leaves the notes of skipped epochs in this file.
+notes = open(os.open(f"{folder}/{name}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644), "a")
 
 def note(kind, **values):
     notes.write(json.dumps({"kind": kind, "at": time.time(), "rank": rank, **values}) + "\\n")
@@ -227,6 +228,9 @@ def _parts(habits: Habits, *, alone: bool, waits: bool) -> tuple[str, str]:
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
     defined += pieces.WAITS_AFTER_KILL * waits + pieces.NOTES_SHARES * habits.divides
+    if habits.keeps:
+        defined += keeping.DEFINITIONS + (keeping.IN_OBJECT if habits.counter else keeping.VARIABLES)
+        body += "\nnote_files()"
     return constants + HEAD + defined, f'{body}\nnote("end", weights=model[0].weight.flatten().tolist())\n'
 
 
@@ -313,6 +317,7 @@ def _plain(habits: Habits, joins: str) -> list[str]:
         *['optimizer.param_groups[0]["lr"] *= 0.5'] * (habits.schedule == "hand"),
         *[pieces.NOTE_BUFFERS] * habits.notes_buffers,
         *[pieces.SAVE] * habits.saves,
+        *[keeping.KEEP] * habits.keeps,
         *['note("mean", shown=total / len(loader))'] * habits.mean_by_len,
         *[f"print({EPOCH_ENDS!r}, file=sys.stderr)"] * (habits.mean_by_len or habits.loop == "by len"),
     ]
@@ -327,6 +332,7 @@ def _plain(habits: Habits, joins: str) -> list[str]:
     lines += _loop(habits, joins, _batch(habits), after_epoch)
     lines += ["node.finish()"] * (joins != "auto")
     lines += [pieces.NOTE_BUFFERS] * habits.notes_buffers
+    lines += [pieces.NOTE_SAVED] * habits.saves
     lines += [pieces.NOTE_LAST_FILE] * (resumes and joins == "auto" and bool(habits.spelling))
     lines += [pieces.AFTER_TRAINING[habits.second]] if habits.second in pieces.AFTER_TRAINING else []
     return lines + [WHOLE_LOOK] * (habits.looks == "statistics")

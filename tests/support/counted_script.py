@@ -17,7 +17,7 @@ from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import AutoOptions
-from adpsgd_node.source import frames
+from adpsgd_node.source import frames, loop_code
 from adpsgd_node.trainer.node import final_result, loop_of
 from support.assigning_daemon import Script, scripts
 
@@ -95,6 +95,8 @@ run_code = eval(compile("lambda code, variables: exec(code, variables)", _RUNNER
 def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[CountedScript]:
     """As a fixture: yield a script, and forget its counters afterwards."""
     monkeypatch.setattr(frames, "_RUNNER", _RUNNER)
+    # The lists in which these helpers note the steps are no data of the script.
+    monkeypatch.setattr(loop_code, "is_installed", lambda path: not path.startswith(str(tmp_path)))
     monkeypatch.setattr(site.SCRIPT, "driver", None)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
     monkeypatch.setattr(hooks, "is_loader", lambda thing: isinstance(thing, DataLoader))

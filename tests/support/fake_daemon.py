@@ -54,6 +54,8 @@ class FakeDaemon:
     descriptors_sent: int = 3
     state_folder: str = ""
     """Folder in which the trainer writes its part of a checkpoint."""
+    script_folder: str = ""
+    edits: int = 0
     restore: str = ""
     """The trainer's part of a checkpoint, from which it resumes."""
     target_steps: int = 0
@@ -166,6 +168,7 @@ class FakeDaemon:
             resumed=resumed,
             output=self.output,
             state_folder=self.state_folder,
+            script_folder=self.script_folder,
             target_steps=self.target_steps,
             slow_factor=self.slow_factor,
             emulate_step_s=self.emulate_step_s,
@@ -184,7 +187,9 @@ class FakeDaemon:
         if self.adopt:
             assert self.model_buffer is not None
             self.adopt(self.model_buffer)
-        self.send(Go(adopted=self.adopt is not None, donor="n1" if self.adopt else "", restore=self.restore))
+        self.send(
+            Go(adopted=self.adopt is not None, donor="n1" if self.adopt else "", restore=self.restore, edits=self.edits)
+        )
 
     def _agree(self) -> None:
         assert self.model_buffer is not None

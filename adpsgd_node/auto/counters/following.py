@@ -205,10 +205,14 @@ class CounterDriver(EpochDriver):
             return 0 < self._ended_at < self._length
         return 0 < target == loop.run().target and loop.passes.trained > self._epochs.rounds
 
-    def is_repeating(self, key: str) -> bool:
-        """Answer `hooks.repeats`. The first skipped epoch counts, as it shows the script the run's model."""
-        is_first = self._main is None and self.loop.passes.trained <= 1
-        return key in self._epochs.around_step and not is_first and self.loop.skipping
+    def holds_back(self, file: str, line: int) -> bool:
+        """Answer `hooks.holds`."""
+        loop = self.loop
+        return loop.memory.is_watching and self._in_trainer() and loop.memory.holds_back(file, line)
+
+    def counted(self) -> tuple[int, frozenset[str]]:
+        names = frozenset(last_name(site.variable) for site in self._counters)
+        return self._position if self._main else 0, names
 
     def left(self, key: str) -> None:
         """Finish when the script's training loop ends, so that the script evaluates and saves the run's model.
@@ -227,6 +231,8 @@ class CounterDriver(EpochDriver):
             self._dividing.close()
         if (is_last or key == self._final_loop) and loop.steps.detached and self._left_at is None:
             self._left_at = self._steps
+        if loop.memory.is_watching:
+            loop.memory.left_loop(key, is_last=is_last)
 
     # Choosing the counters
 
@@ -522,6 +528,8 @@ class CounterDriver(EpochDriver):
         self._jumped += steps
         self._position += steps
         self.has_counter = True
+        if loop.memory.is_watching:
+            loop.memory.counter_moved()
         loop.steps.least = loop.steps.samples_at(self._position + (loop.steps.scale >= 1))
         if loop.steps.has_divided:  # the counters then wait for the run, instead of cancelling its extra samples
             is_whole = loop.steps.divisor == 1

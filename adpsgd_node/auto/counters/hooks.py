@@ -60,9 +60,9 @@ def called(key: str) -> None:
         SCRIPT.driver.read_called(sys._getframe(1))
 
 
-def repeats(key: str) -> bool:
-    """Return whether this is a training loop that skips what the run has trained, and so sees no new model."""
-    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.is_repeating(key)
+def holds(file: str, line: int) -> bool:
+    """Return whether the test in this line must not end its loop, as early stopping has seen no new model."""
+    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.holds_back(file, line)
 
 
 def left(key: str) -> None:

@@ -14,7 +14,7 @@
                               else: lr *= 0.999
 
 `next(rates)` can be repeated in the same way. A call of `__counters__.left(KEY)` follows the outermost loop of each
-function, and precedes each `return` in it. `early_stopping` rewrites what counts the epochs without an improvement.
+function, and precedes each `return` in it. `early_stopping` rewrites the tests that end such a loop.
 
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
 `.pyc` file. `auto/original_code.py` hides the rewriting from libraries that read bytecode.
@@ -105,6 +105,7 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         if NO_COUNTER not in counters:
             rewriter.visit(tree)
         shares |= micro_batches is not None and micro_batches.rewrite()
+        rewriter.rewrite_exits()
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)
         return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed or shares else None
@@ -148,11 +149,18 @@ class _Rewriter(ast.NodeTransformer):
         self._updates: set[ast.stmt] = set()
         """The statements that are to become repeatable."""
         self._class: ast.ClassDef | None = None
+        self._exits: dict[ast.If | ast.While, None] = {}
+        """The script's own tests in the loops that may train."""
+
+    def rewrite_exits(self) -> None:
+        """Rewrite early stopping. This comes last, as it moves statements that other rewriting looks for."""
+        for node in self._exits:
+            early_stopping.rewrite(node, lambda line: self._call("holds", ast.Constant(self._path), ast.Constant(line)))
 
     def visit_Module(self, node: ast.Module) -> ast.AST:
         self._around = [node]
         self.generic_visit(node)
-        # This comes last, as the rewriting of early stopping looks for the original statements.
+        # This comes last, as the search for counters reads the original statements.
         for owner in list(ast.walk(node)):
             for block in (getattr(owner, name, None) for name in ("body", "orelse", "finalbody")):
                 if isinstance(block, list):
@@ -192,12 +200,11 @@ class _Rewriter(ast.NodeTransformer):
     visit_AsyncFunctionDef = visit_FunctionDef
 
     def visit_While(self, node: ast.While | ast.For) -> list[ast.AST]:
-        may_train, key = self._may_train and _may_step(node), key_of(self._path, node)
+        may_train = self._may_train and _may_step(node)
+        self._exits |= {one: None for one in walk([node] * may_train) if isinstance(one, ast.If | ast.While)}
         self._around.append(node)
         self.generic_visit(node)
         self._around.pop()
-        if may_train:
-            early_stopping.rewrite(node, lambda: self._call("repeats", ast.Constant(key)))
         return [node, self._left(node)] if may_train and len(self._around) == 1 else [node]
 
     def visit_Return(self, node: ast.Return) -> list[ast.AST]:

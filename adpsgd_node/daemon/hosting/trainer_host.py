@@ -44,6 +44,7 @@ from adpsgd_node.model_buffer.header import Command, TrainerState
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
+from adpsgd_node.system.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, FinalConsensus, Go, Ready, Saved
@@ -150,6 +151,7 @@ class TrainerHost:
             state_folder=str(node.checkpointing.trainer_folder.absolute()),
             # The steps of other algorithms would wait for nodes that have ended.
             algorithm=choice(AlgorithmName.AD_PSGD if self._is_repeated else node.config.algorithm),
+            script_folder=str(node.checkpointing.folder.absolute() / SCRIPT_FOLDER),
             slow_factor=slow_factor,
             emulate_step_s=emulate_step_s,
             host=split_address(node.session.membership.swim.self_member.address)[0],

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from adpsgd_node.config import AUTO_VARIABLE, REPEATED_VARIABLE, child_environment, join_text
+from adpsgd_node.config import AUTO_VARIABLE, REPEATED_VARIABLE, SCRIPT_FOLDER_VARIABLE, child_environment, join_text
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
@@ -41,6 +41,8 @@ from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
 from adpsgd_node.errors import AdpsgdError, ConfigError, RunFinishedError
 from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.system.aside_file import ASIDE_FOLDER, put_all_back
+from adpsgd_node.system.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
@@ -107,6 +109,7 @@ class ScriptRunner:
         environment = child_environment(overrides=size_variables(prefix_columns))
         if self._config.trainer.auto:
             environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
+        environment[SCRIPT_FOLDER_VARIABLE] = str(self._node.checkpointing.folder.absolute() / SCRIPT_FOLDER)
         environment.pop(PREFIX_VARIABLE, None)
         typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]
         self._environment = with_hash_seed(environment, self._config.run)
@@ -134,6 +137,9 @@ class ScriptRunner:
             self.exit = await supervisor.run()
         except AdpsgdError as error:
             self._node.fail(error)
+        if (folder := self._node.checkpointing.folder / SCRIPT_FOLDER).joinpath(ASIDE_FOLDER).exists():
+            for problem in await in_thread(lambda: put_all_back(folder)):  # the script was killed while it skipped
+                self._log.warning(problem)
         if self._link_task is not None:  # the script's last message says how the run ended
             await asyncio.wait({self._link_task}, timeout=LINK_END_S)
         self.is_over = True

@@ -90,6 +90,10 @@ class LoopDriver(abc.ABC):
         """Return whether a rate that the script has just changed by hand follows the run, or has got a warning."""
         return False
 
+    def counted(self) -> tuple[int, frozenset[str]]:
+        """Return the steps that the script's counters show, and their last names, if these follow the run."""
+        return 0, frozenset()
+
     def knows_counter(self) -> bool:
         """Return whether the counter that ends the loop follows the run, or gets a warning that names it."""
         return False

@@ -1,6 +1,7 @@
 """Libraries that read bytecode see a rewritten function as under plain Python, however it was rewritten."""
 
 import ast
+import os
 from types import SimpleNamespace
 
 import dill
@@ -11,7 +12,7 @@ from torch import serialization
 
 from adpsgd_node.auto.original_code import patch_hasher, patch_numba
 from adpsgd_node.source.syntax import SOURCES
-from adpsgd_node.system.kept_files import KeptFiles, patch
+from adpsgd_node.system.file_watch import patch
 
 SOURCE = b"""
 def words(text):
@@ -48,14 +49,14 @@ def rewritten(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["tokenize", "tokenizer", "first", "second"])
-def test_datasets_has_the_hash_of_plain_python(monkeypatch, name):
+def test_datasets_has_the_hash_of_plain_python(monkeypatch, request, name):
     plain = module_of(SOURCE)[name]
     expected, function = Hasher.hash(plain), rewritten(monkeypatch)[name]
     assert Hasher.hash(function) != expected
     for owner, method in ((_dill.Pickler, "dump"), (_dill.Pickler, "save"), (dill.detect, "nestedglobals")):
         monkeypatch.setattr(owner, method, getattr(owner, method))  # so that they are restored
     patch_hasher(_dill, "run")
-    patch(serialization, KeptFiles(lambda: False, print), monkeypatch.setattr)
+    request.addfinalizer(patch(os, serialization).close)
     assert Hasher.hash(function) == expected
     assert dill.loads(dill.dumps(function, recurse=True))(["a b"]) == plain(["a b"])
 

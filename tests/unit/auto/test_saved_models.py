@@ -15,7 +15,8 @@ import torch
 from torch import nn
 
 from adpsgd_node.auto import saved_models
-from adpsgd_node.system.kept_files import patch_for_a_while
+from adpsgd_node.system.file_watch import WATCHED, patch
+from adpsgd_node.system.kept_files import KeptFiles
 from adpsgd_node.trainer.reporting import warning
 
 
@@ -23,7 +24,7 @@ class Script:
     """A script that has joined, with a stand-in for its node."""
 
     def __init__(self) -> None:
-        self.model, self.saved, self.skips = nn.Linear(5, 3), saved_models.SavedModels(), False
+        self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
         self.node = SimpleNamespace(step=7, _result=None, progress=SimpleNamespace(fraction=1.0))
         self.said: list[str] = []
         self.saved.watch(self.node, self.model)
@@ -41,13 +42,11 @@ class Script:
 def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
     script = Script()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(saved_models, "SAVED", script.saved)
+    monkeypatch.setattr(WATCHED, "saves", script.saved)
     monkeypatch.setattr(warning, "warn", lambda text: script.said.append(f"warning: {text}"))
     monkeypatch.setattr(warning, "inform", lambda text: script.said.append(f"notice: {text}"))
-    files = saved_models.NotedFiles(lambda: script.skips, lambda _: None)
-    undo = patch_for_a_while([torch.serialization, safetensors.torch], files)
-    yield script
-    undo()
+    with patch(os, torch.serialization, safetensors.torch):
+        yield script
 
 
 def to_open_file(model: nn.Module) -> None:
@@ -94,11 +93,14 @@ def test_nothing_is_said_if_the_script_saves_again_after_the_agreement(script: S
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_save_that_a_skipped_epoch_drops_does_not_count(script: Script, way: str) -> None:
+def test_a_save_that_a_skipped_epoch_drops_does_not_count(script: Script, monkeypatch, way: str) -> None:
     WAYS["state"](script.model)
     script.agree()
-    script.skips = True
+    monkeypatch.setattr(WATCHED, "files", files := KeptFiles(Path.cwd() / "node"))
+    files.protected = {os.path.realpath(name) for name in ("last", "draft")}
     WAYS[way](script.model)
+    WATCHED.files = None
+    files.release()
     assert "own model" in script.end()
 
 

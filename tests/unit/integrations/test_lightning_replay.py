@@ -134,3 +134,32 @@ def test_a_trainer_can_be_pickled_while_it_trains(run, tmp_path):
     (copy,) = (one for one in copies[0].callbacks if isinstance(one, AdpsgdCallback))
     assert copy.node is None
     assert ours.node is not None
+
+
+@pytest.mark.parametrize(("folder", "edits"), [("first", 0), ("second", 0), ("first", 1)])
+def test_a_restarted_trainer_keeps_its_best_checkpoint_and_its_patience(run, tmp_path, folder, edits):
+    class Overfitting(Net):
+        def validation_step(self, batch):
+            self.log("val_loss", abs(self.current_epoch - 1.0))
+
+        def on_train_batch_end(self, *_):
+            if self.current_epoch == stops_in:
+                raise InterruptedError
+
+    def start(folder, **options):
+        run(target_samples=600, script_folder=str(tmp_path / "kept"), **options)
+        saver = callbacks.ModelCheckpoint(tmp_path / folder, "best", "val_loss", enable_version_counter=False)
+        return fit(tmp_path, Overfitting(), AdpsgdCallback(), saver, callbacks.EarlyStopping("val_loss", patience=9))
+
+    stops_in = 4
+    with pytest.raises(InterruptedError):
+        start("first")
+    stops_in = None
+    trainer, said = start(folder, samples_before=400, edits=edits)
+    epochs = {path.name: torch.load(path)["epoch"] for path in (tmp_path / folder).iterdir()}
+    assert trainer.checkpoint_callback.best_model_path == str(tmp_path / folder / "best.ckpt")
+    if edits:
+        assert epochs == {"best.ckpt": 4, "best.before-restart.ckpt": 1}
+        assert "was edited" in said[0]
+    else:
+        assert (epochs, trainer.early_stopping_callback.wait_count, said) == ({"best.ckpt": 1}, 4, [])

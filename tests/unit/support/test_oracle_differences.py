@@ -11,6 +11,7 @@ import pytest
 from oracle.differences import differences
 from oracle.habits import Habits
 from oracle.judge import judge
+from oracle.keeping import lost_work
 from oracle.script import BATCH, RATE, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
@@ -176,3 +177,21 @@ def test_a_divided_step_must_have_the_mean_of_its_micro_batches(shares: list[flo
     trial.alone.append({"kind": "shares", "rank": 0, "shares": [0.25] * 4})
     trial.nodes["a"].append({"kind": "shares", "rank": 0, "shares": shares})
     assert [kind for kind, _ in differences(replace(trial, habits=replace(trial.habits, divides=True)))] == found
+
+
+@pytest.mark.parametrize(
+    ("change", "word"),
+    [
+        ({}, ""),
+        ({"best": 1.3}, "best.pt"),
+        ({"log": []}, "log"),
+        ({"history": [[2, 0, 1.5], [2, 1, 1.3]]}, "history"),
+        ({"names": ["at-1-2.pt"]}, "checkpoints"),
+    ],
+)
+def test_work_that_a_restart_has_lost_is_found(change: dict, word: str) -> None:
+    start, step, entries = {"kind": "start"}, {"kind": "step", "changed": True}, [[1, 0, 0.5], [2, 1, 1.3]]
+    files = {"kind": "files", "best": 0.5, "history": entries, "log": entries, "names": ["at-0-1.pt", "at-1-2.pt"]}
+    found = "".join(lost_work([start, step, {"kind": "kept", "entry": entries[0]}, step, start, files | change]))
+    assert word in found
+    assert bool(found) == bool(word)

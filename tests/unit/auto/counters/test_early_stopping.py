@@ -60,6 +60,8 @@ FORMS = {
     "a counter in the header": WHILE.format("waited < 3") + COUNT,
     "an object and its attribute": FOR + "    stopper(loss)\n    if stopper.done: break",
     "a method in the condition": FOR + "    if patience and stopper.step(loss): break",
+    "an object of any name": "judge = stopper\n" + FOR + "    if judge(loss): break",
+    "a patience of one": FOR + COUNT + "    if waited >= 1 and epoch in (3, 9): break",
     "a method and a flag": WHILE.format("not stop") + "    stop = stopper.step(loss)",
 }
 

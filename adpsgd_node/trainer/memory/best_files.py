@@ -1,0 +1,82 @@
+"""Find the files that belong to a script's best scores, and check after a restart that they still do.
+
+No name decides: a file belongs to a score if the script has saved it between the same two snapshots in which that score
+has changed, and never since.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import shutil
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+from adpsgd_node.source.loop_data import Role
+from adpsgd_node.system.kept_files import BESIDE, is_cut_off, is_model, name_beside
+from adpsgd_node.trainer.memory.snapshot import Snapshot, Value
+
+MAX_STAMPS = 256
+"""Most files whose size and time a snapshot has, besides those of the scores."""
+MAX_BEST_FILES = 64
+"""Most files of one score. A large model has several."""
+
+
+def scores_of(values: Iterable[Value]) -> dict[str, str]:
+    """Return a text for each score that is equal for equal values, also for NaN."""
+    return {one.name: repr(one.data) for one in values if one.role == Role.SCORE.value}
+
+
+def paths_of(snapshot: Snapshot) -> list[str]:
+    return sorted({path for paths in snapshot.best_files.values() for path in paths})
+
+
+def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
+    """Fill in the files of a snapshot. changed: the files that the script has changed since the old one."""
+    before, after = scores_of(old.values), scores_of(new.values)
+    improved = [name for name in after if before.get(name) != after[name]]
+    models = [path for path in changed[-MAX_STAMPS:] if is_model(path, or_archive=True)] if improved else []
+    for name in after:
+        kept = [path for path in old.best_files.get(name, []) if path not in changed]
+        new.best_files[name] = ([one for one in models if is_model(one)] or models) if name in improved else []
+        new.best_files[name] = new.best_files[name][:MAX_BEST_FILES] or kept
+    fresh = {path: _stamp(path) for path in changed[-MAX_STAMPS:]}
+    stamps = {path: stamp for path, stamp in old.stamps.items() if path not in fresh} | fresh
+    new.stamps = {path: stamps.get(path, []) for path in (*paths_of(new), *list(stamps)[-MAX_STAMPS:])}
+
+
+def changed_since(snapshot: Snapshot, written: list[str]) -> list[str]:
+    """Return the files that were changed after a snapshot. written: all files of the script, in their order."""
+    return [*(path for path, stamp in snapshot.stamps.items() if _stamp(path) != stamp), *written[snapshot.files :]]
+
+
+def missing_file(snapshot: Snapshot, created: Collection[str]) -> str:
+    """Return a file of a score of which no whole file is left, or else nothing. created: see `keep_beside`."""
+    gone = (paths for paths in snapshot.best_files.values() if not _left_of(paths, created))
+    return next((path for paths in gone for path in paths), "")
+
+
+def keep_beside(snapshot: Snapshot, created: Collection[str]) -> list[str]:
+    """Copy the files of the scores to names that the script does not overwrite, and return these. Raises `OSError`.
+
+    created: the new files of this start. If one of them has taken the place of an old file, the copy goes beside it.
+    """
+    copies = []
+    for path in _left_of(paths_of(snapshot), created):
+        new = Path(next((one for one in sorted(created) if Path(one).name == Path(path).name), path))
+        earlier = (str(one) for one in new.parent.glob(f"*.{BESIDE}*") if one.name.startswith(new.stem))
+        same = next((one for one in earlier if filecmp.cmp(one, path)), None)
+        copies.append(same or shutil.copy2(path, name_beside(str(new))))
+    return copies
+
+
+def _left_of(paths: list[str], created: Collection[str]) -> list[str]:
+    return [path for path in paths if path not in created and os.path.isfile(path) and not is_cut_off(path)]
+
+
+def _stamp(path: str) -> list[int]:
+    try:
+        found = os.stat(path)
+    except OSError:
+        return []
+    return [found.st_size, found.st_mtime_ns]

@@ -1,0 +1,444 @@
+"""Keep a script's files and the data of its loop through a restart.
+
+While the script trains, a *snapshot* of its data follows each epoch, each change of its files and each checkpoint. A
+restarted script then goes through these stages:
+
+1. It *repeats* its loop up to the point of the snapshot. Its files are protected, and it cannot stop early. After a
+   kill, this includes the epochs that it trains a second time, as its files are newer than the node's checkpoint.
+2. At that point it gets its files and its data back. A score whose model is gone stays as the repetition has left it.
+3. It skips what other nodes have trained meanwhile, which uses up no patience of its early stopping. The files that do
+   not match its data stay protected.
+4. It trains, and all its files are its own.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import safetensors.torch
+import torch
+
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.source.loop_data import LoopData, Role, Variable
+from adpsgd_node.system.aside_file import Change
+from adpsgd_node.system.file_watch import WATCHED, patch
+from adpsgd_node.system.kept_files import KeptFiles, is_model
+from adpsgd_node.trainer.memory import best_files
+from adpsgd_node.trainer.memory.snapshot import (
+    MAX_DATA_BYTES,
+    SNAPSHOT_FILE,
+    Snapshot,
+    Value,
+    read_snapshot,
+    write_snapshot,
+)
+from adpsgd_node.trainer.memory.variables import LoopVariables
+from adpsgd_node.trainer.reporting.warning import inform, warn
+
+BUDGET, URGENT_BUDGET = (0.5, 0.005), (10.0, 0.05)
+"""Seconds that snapshots may take, and the part of the script's time beyond these; the second once the script has
+overwritten a file. A snapshot for a checkpoint is always taken."""
+MAX_WARNINGS = 5
+"""Most warnings about single files."""
+
+EDITED = "the experiment was edited"
+
+
+class Point(NamedTuple):
+    """Where the script is in its loop; see `Snapshot`."""
+
+    epoch: int
+    step: int
+    progress: int
+    counters: frozenset[str]
+    """The last names of the variables that follow the run."""
+    has_resumed: bool
+    """Whether the script has loaded a checkpoint of its own."""
+    by_framework: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryHost:
+    """What a `ScriptMemory` needs of its loop."""
+
+    folder: Path | None
+    """The node's `SCRIPT_FOLDER`; None if nothing is stored."""
+    model: torch.nn.Module
+    header: Header
+    edits: int
+    leads: bool
+    """Whether this is rank 0. All ranks get the data of rank 0 back, as from a checkpoint of the script's own."""
+    is_later_stage: bool
+    """Whether the script has trained this model under an earlier node."""
+    point: Callable[[], Point]
+    is_leaving: Callable[[], bool]
+    agree: Callable[[bool], bool]
+    """Returns on each rank what rank 0 has passed."""
+
+
+class ScriptMemory:
+    """The memory of one loop. The loop reads the public flags before each call, so that a usual step makes none."""
+
+    def __init__(self, host: MemoryHost) -> None:
+        self.is_watching = True
+        """Whether `before_step` is to be called even for a step that trains."""
+        self.is_due = False
+        """Whether `remember` is to be called."""
+        self.request = host.header.save_state
+        """The daemon's last request for a checkpoint that `remember` has seen."""
+        self._host, self._thread, self._began_s = host, (os.getpid(), threading.get_ident()), time.monotonic()
+        self._variables: LoopVariables | None = None
+        self._of_trainer: Callable[[], list[Value]] | None = None
+        self._patience: dict[Variable, Any] = {}
+        self._last, self._snapshots, self._spent_s, self._is_urgent = Snapshot(), 0, 0.0, False
+        self._is_returning = True
+        """Whether the script has yet to reach the fourth stage."""
+        self._is_outside = self._has_finished = self._has_stepped = self._skips = False
+        """`_is_outside`: whether the script has left its loop since its last step."""
+        self._unsure: Snapshot | None = None
+        """The restored snapshot, if a file of a score is newer than that score."""
+        self._warned: set[str] = set()
+        self._undo = contextlib.ExitStack()
+        self._files = self._watch_files(host.folder) if host.folder else None
+        self._awaited = self._read(host.folder) if host.folder else None
+        """The snapshot that the script has yet to reach."""
+
+    def _watch_files(self, folder: Path) -> KeptFiles:
+        self._undo.enter_context(patch(os, torch.serialization, safetensors.torch))
+        earlier = files = WATCHED.files
+        if files is None or files.has_joined or files.folder != folder:
+            files = WATCHED.files = KeptFiles(folder)
+        if earlier is None:
+            self._undo.callback(setattr, WATCHED, "files", None)
+        files.joined(leads=self._host.leads)
+        files.before_access, files.on_change = self._check_loop, self._on_change
+        atexit.register(self._at_exit)
+        return files
+
+    def _read(self, folder: Path) -> Snapshot | None:
+        try:
+            snapshot = read_snapshot(folder)
+        except (OSError, ValueError) as error:
+            self._warn(
+                f"cannot read {folder / SNAPSHOT_FILE}: {error}. The script's best score and history begin again, so "
+                "copy its best model before the script overwrites it"
+            )
+            return None
+        return None if snapshot and snapshot.writer == _process() and self._host.is_later_stage else snapshot
+
+    # Taking snapshots
+
+    def _on_change(self, change: Change) -> None:
+        self.is_due = True
+        self._is_urgent |= change is not Change.APPEND
+
+    def remember(self, *, epoch: int | None = None, always: bool = False) -> None:
+        """Store a snapshot, unless these take too much time. epoch: that of a pass which is about to begin."""
+        host, files, began_s = self._host, self._files, time.monotonic()
+        if self._thread != (os.getpid(), threading.get_ident()):
+            return
+        always |= host.header.save_state > self.request
+        self.request, self.is_due = host.header.save_state, False
+        if files is None or not host.leads or self._is_returning or (self._has_finished and not self._of_trainer):
+            return
+        free_s, share = URGENT_BUDGET if self._is_urgent else BUDGET
+        if not always and self._spent_s > free_s + share * (began_s - self._began_s):
+            self.is_due = self._is_urgent
+        elif self._of_trainer is None and self._variables is not None and not self._is_in_loop():
+            self.is_watching = True  # the next step shows the script's new loop
+        else:
+            with self._reading_script():
+                self._store(files, epoch)
+            self._spent_s += time.monotonic() - began_s
+
+    def _store(self, files: KeptFiles, epoch: int | None) -> None:
+        variables, last, point = self._variables, self._last, self._host.point()
+        files.flush()  # a script that is stopped does not close its log
+        changed, self._is_urgent = files.take_changed(), False
+        self._snapshots += 1
+        if variables is not None:  # the script may have created further objects, or got a counter
+            self.is_watching |= self._snapshots in (2, 8, 64) or variables.data.counters != point.counters
+        values = self._of_trainer() if self._of_trainer else variables.capture() if variables else []
+        if values or last.values or changed:
+            by_epochs = variables is not None and variables.data.by_epochs and point.epoch >= 0
+            new = self._last = Snapshot(
+                epoch=max(point.epoch, epoch or 0) if by_epochs else -1,
+                step=point.step,
+                progress=point.progress,
+                edits=self._host.edits,
+                writer=_process(),
+                values=[one for one in values if one.place[-1] not in point.counters],
+                files=len(files.record.in_training),
+            )
+            best_files.note_files(new, last, changed)
+            new.texts = variables.texts_in(best_files.paths_of(new)) if variables else {}
+            try:
+                write_snapshot(files.folder, new)
+            except OSError as error:
+                files.problems.append(
+                    f"cannot write {files.folder / SNAPSHOT_FILE}: {error.strerror}. After a restart, the script's "
+                    "best score and history may be older ones"
+                )
+        self._report_problems()
+
+    # Returning
+
+    def before_step(self, *, trains: bool, skips: bool) -> None:
+        """Go on to the stage that a step begins. skips: whether the run has trained this part, or has ended."""
+        files, point = self._files, self._host.point()
+        if self._thread[0] != os.getpid() or (self._has_finished and not self._is_returning):
+            return
+        self._thread = os.getpid(), threading.get_ident()
+        if self._variables is not None and self._patience and self._is_in_loop():
+            self._variables.give_patience_back(self._patience)
+        if not point.by_framework and (files is not None or skips):
+            self._read_loop(point, again=trains and not (self._is_returning or self._skips))
+        if files is not None and self._is_returning:
+            self._go_on(files, point, trains=trains, skips=skips)
+        self._is_returning &= files is not None
+        self._patience = self._variables.patience() if self._variables and skips else {}
+        self._is_outside, self._has_stepped, self._skips = False, True, skips
+        if trains and not self._is_returning:
+            self.remember()
+        self.is_watching = self._is_returning or skips
+
+    def _read_loop(self, point: Point, *, again: bool) -> None:
+        known = self._variables
+        if again or known is None or known.data.counters != point.counters or not self._is_in_loop():
+            with self._reading_script():
+                data = LoopData(point.counters, by_epochs=point.epoch >= 0 and not point.counters)
+                self._variables = LoopVariables(data, self._host.model, self._began_s)
+
+    @contextlib.contextmanager
+    def _reading_script(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # the script's own objects: what they raise must not end the training
+            if self._files is not None:
+                self._files.problems.append(
+                    f"cannot read the variables of the script's loop ({type(error).__name__}: {error}). After a "
+                    "restart, its best score and history may begin again, so copy its best model first"
+                )
+                self._report_problems()
+
+    def _go_on(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
+        snapshot = self._awaited
+        if snapshot is not None and snapshot.edits != self._host.edits and trains and not point.progress:
+            files.accept()  # nothing is left of the earlier experiment's training
+            self._last.values, self._awaited = snapshot.values, None
+        elif snapshot is not None and self._has_reached(snapshot, point, trains=trains):
+            self._recall(files, snapshot, point)
+        if trains and self._awaited is None:
+            self._release(files)
+        elif trains or self._is_outside:
+            files.put_back()
+        else:
+            files.put_models_back()
+        if skips:
+            files.guard_appends()
+        self._report_problems()
+
+    def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
+        if trains and (point.has_resumed or not snapshot.values or snapshot.edits != self._host.edits):
+            return True
+        if snapshot.step and point.step:
+            return point.step >= snapshot.step
+        if snapshot.step or point.epoch < 0 or snapshot.epoch < 0:
+            return trains and (not snapshot.step or point.progress >= snapshot.progress)
+        return point.epoch >= snapshot.epoch
+
+    def counter_moved(self) -> None:
+        """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
+        snapshot, point = self._awaited, self._host.point()
+        if self._files is not None and snapshot is not None and 0 < snapshot.step < point.step:
+            self._recall(self._files, snapshot, point)
+
+    def before_training_pass(self) -> None:
+        """Put the files back before the first batch that trains, as the script may log that batch before its step."""
+        if self._files is not None and self._has_stepped:
+            self._files.put_back()
+
+    def holds_back(self, file: str, line: int) -> bool:
+        """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""
+        if self._variables is None or self._host.is_leaving():
+            return False
+        data, snapshot = self._variables.data, self._awaited
+        if snapshot is not None and snapshot.edits == self._host.edits and not _lost_best(snapshot):
+            return (file, line) in data.early_exits
+        return self._skips and not self._has_finished and (file, line) in data.counted_exits
+
+    def _recall(self, files: KeptFiles, snapshot: Snapshot, point: Point) -> None:
+        """Give the script its files and its data back."""
+        variables, self._awaited, self._last, self._patience = self._variables, None, snapshot, {}
+        files.put_back()
+        if variables is None:
+            return
+        written = [path for path in files.record.in_training if path in files.protected]
+        newer = best_files.changed_since(snapshot, written)
+        best, why = best_files.paths_of(snapshot), self._why_no_best(files, snapshot, variables)
+        present = {one.name: one for one in variables.capture() if point.has_resumed and not one.is_blank}
+        # What the script has restored from a checkpoint of its own may be newer than the snapshot.
+        is_ahead = point.has_resumed and bool(why or any(map(is_model, newer)))
+        knows_best = is_ahead and any(one.role == Role.SCORE.value for one in present.values())
+        is_whole = self._host.agree(not why and not knows_best)
+        chosen = [one for one in snapshot.values if not one.lost and (is_whole or one.role == Role.HISTORY.value)]
+        chosen = [one for one in chosen if one.is_of_best or not (is_ahead and one.name in present)]
+        failed = variables.restore(chosen, is_edited=why == EDITED)
+        self._report_values(snapshot, [one for one in chosen if one not in failed], failed)
+        why = why or next((f"`{one.name}` cannot be set" for one in failed if one.role == Role.SCORE.value), "")
+        if why or not is_whole:
+            if why and not knows_best:
+                self.warn_of_best(snapshot, why)
+            files.release(except_for=[*newer, *best])
+            self._last = replace(snapshot, values=variables.capture())
+            return
+        # The script has forgotten the models that its repetition has saved under new names, and would not remove them.
+        folders = {os.path.dirname(path) for path in snapshot.stamps if snapshot.values and is_model(path)}
+        files.remove([one for one in files.created - {*newer} if os.path.dirname(one) in folders and is_model(one)])
+        files.removed.update(newer)
+        files.release(except_for=newer)
+        files.changed = dict.fromkeys(newer)
+        self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
+
+    def _why_no_best(self, files: KeptFiles, snapshot: Snapshot, variables: LoopVariables) -> str:
+        """Return why the scores of a snapshot must not be restored; empty if they may be."""
+        if snapshot.edits != self._host.edits:
+            return EDITED
+        if lost := _lost_best(snapshot):
+            return f"its copy in memory, `{lost.name}`, {lost.lost}"
+        if missing := best_files.missing_file(snapshot, files.created):
+            return f"{missing} is missing or incomplete"
+        saved_in = {os.path.dirname(path) for path in list(files.changed) if is_model(path)}
+        has_moved = bool(saved_in) and saved_in.isdisjoint(map(os.path.dirname, files.protected))
+        if best_files.paths_of(snapshot) and (has_moved or variables.have_changed(snapshot.texts)):
+            return "the script saves its models in another place at each start"
+        return ""
+
+    def _release(self, files: KeptFiles) -> None:
+        """Enter the last stage."""
+        files.release()
+        self._is_returning, unsure, self._unsure = False, self._unsure, None
+        atexit.unregister(self._at_exit)
+        variables = None if self._has_finished else self._variables
+        # If the script has skipped the epoch of that file, it has measured the missing score again.
+        if unsure and variables and best_files.scores_of(variables.capture()) == best_files.scores_of(unsure.values):
+            self.warn_of_best(unsure, "the file of that model has changed since the score was stored")
+        self._report_problems()
+
+    def follow_trainer(self, capture: Callable[[], list[Value]]) -> Snapshot | None:
+        """Keep the values of a Trainer's callbacks, and return their snapshot if the caller is to restore it."""
+        snapshot, self._awaited, self._of_trainer = self._awaited, None, capture
+        if snapshot is None or self._files is None:
+            return None
+        self._files.put_back()
+        self._last = snapshot
+        if snapshot.edits == self._host.edits:
+            return snapshot
+        if self._host.point().progress:
+            self.warn_of_best(snapshot, EDITED)
+        return None
+
+    # Ending
+
+    def _is_in_loop(self) -> bool:
+        outer = None if self._variables is None else self._variables.data.outer
+        return outer is None or outer.is_running
+
+    def _check_loop(self) -> None:
+        """Notice that the script has left its loop, before it loads its best model, for example."""
+        if self._thread == (os.getpid(), threading.get_ident()) and not self._is_outside and not self._is_in_loop():
+            self._leave_loop(is_last=False)
+
+    def left_loop(self, key: str, *, is_last: bool) -> None:
+        """Note that some loop of the script has ended. is_last: whether it is known that no training follows it."""
+        if self._variables is not None and (outer := self._variables.data.outer) and outer.key == key:
+            self._leave_loop(is_last=is_last)
+
+    def _leave_loop(self, *, is_last: bool) -> None:
+        """Put the files back for the code after the training loop."""
+        if (files := self._files) is None or not self._is_returning:
+            return
+        self._is_outside = True
+        files.put_back()
+        if self._has_finished and (snapshot := self._awaited) is not None and (is_last or snapshot.epoch < 0):
+            self._recall(files, snapshot, self._host.point())
+        if self._has_finished and self._awaited is None:
+            self._release(files)
+
+    def close(self, *, finished: bool) -> None:
+        """Note that the node has detached. A script that still repeats its loop may go on writing false files."""
+        self._has_finished, self.is_watching = finished, self._is_returning
+        if (files := self._files) is None:
+            return
+        if self._is_returning and not finished and self._host.is_leaving():
+            files.put_back()
+        elif self._is_returning and finished and self._variables is not None and (self._awaited or self._last.writer):
+            self._is_outside = False
+            self._check_loop()
+        else:
+            self._awaited = self._unsure = None
+            self._release(files)
+        if not self._is_returning:
+            files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
+            self._undo.close()
+
+    def _at_exit(self) -> None:
+        if self._files is not None and self._thread[0] == os.getpid():
+            self._files.accept() if self._has_finished and self._is_outside else self._files.release()
+            self._report_problems()
+
+    # Messages
+
+    def warn_of_best(self, snapshot: Snapshot, why: str) -> None:
+        """Warn that the script has forgotten its best score, and keep that model's file beside the new one."""
+        has_copy = _lost_best(snapshot) or any(one.is_model for one in snapshot.values)
+        if not self._host.leads or self._files is None or not (best_files.paths_of(snapshot) or has_copy):
+            return
+        try:
+            copies = best_files.keep_beside(snapshot, self._files.created)
+            remedy = f"The earlier one is kept as {', '.join(copies)}" if copies else ""
+        except OSError as error:
+            remedy = f"Copy {', '.join(best_files.paths_of(snapshot))} at once, as the node cannot: {error.strerror}"
+        self._warn(
+            f"the script's best model may be one from before its restart: its best score is not restored, as {why}. "
+            + (remedy or "To keep a best model through a restart, save it to a fixed path, and load it from there")
+        )
+
+    def _report_values(self, snapshot: Snapshot, restored: list[Value], failed: list[Value]) -> None:
+        if restored and self._host.leads:
+            inform(f"the script has its files back, and {', '.join(dict.fromkeys(one.name for one in restored))}")
+        lost = [one for one in snapshot.values if one.role == Role.HISTORY.value and (one.lost or one in failed)]
+        if lost:
+            reasons = ", ".join(f"`{one.name}` {one.lost or 'has another form than before'}" for one in lost)
+            self._warn(
+                f"the script's entries from before its restart are not restored: {reasons}. The node keeps up to "
+                f"{MAX_DATA_BYTES >> 20} MiB of numbers, texts, lists and dicts; append other entries to a file"
+            )
+
+    def _report_problems(self) -> None:
+        while self._files is not None and self._files.problems:
+            problem = self._files.problems.pop(0)
+            if problem not in self._warned and len(self._warned) < MAX_WARNINGS:
+                self._warned.add(problem)
+                warn(problem)
+
+    def _warn(self, message: str) -> None:
+        if self._host.leads:
+            warn(message)
+
+
+def _lost_best(snapshot: Snapshot) -> Value | None:
+    return next((one for one in snapshot.values if one.lost and one.is_of_best), None)
+
+
+def _process() -> str:
+    """Return a text that differs between processes, also in a container that gives each start the same id."""
+    return f"{os.getpid()}-{id(WATCHED)}"

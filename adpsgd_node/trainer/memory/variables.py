@@ -1,0 +1,176 @@
+"""Read and set the variables that a plain loop carries; `source/loop_data.py` chooses them."""
+
+from __future__ import annotations
+
+import io
+import os
+import time
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+import torch
+
+from adpsgd_node.source.loop_data import CONTAINERS, LoopData, Role, Variable
+from adpsgd_node.source.places import Places
+from adpsgd_node.source.values import UNKNOWN
+from adpsgd_node.trainer.memory.plain_json import Encoder, ModelAliasError, NotPlainError, decode
+from adpsgd_node.trainer.memory.snapshot import MAX_DATA_BYTES, Value
+from adpsgd_node.trainer.search import has_weight, weight_shapes
+
+SET_UP_S = 3600.0
+"""How long before it joins a script may have read a clock."""
+LEAST_CLOCK_S = 10.0
+"""No script trains that soon after its machine has booted, so a smaller value is rather a loss."""
+
+
+class LoopVariables:
+    """The variables of one plain loop."""
+
+    def __init__(self, data: LoopData, model: torch.nn.Module, began_s: float) -> None:
+        """began_s: when the script has joined, by `time.monotonic`."""
+        self.data, self._model, self._began_s = data, model, began_s
+
+    def capture(self) -> list[Value]:
+        """Return the present values. Scores come first and long lists last, in case not all of them fit."""
+        found = [(one, value) for one, value in self.data.variables(Places()) if self._is_worth_keeping(one, value)]
+        found.sort(key=lambda each: (each[0].role is not Role.SCORE, _length(each[1])))
+        plain = (one for one in self._model.parameters() if type(one) is torch.nn.Parameter)
+        weights = {one.data_ptr() for one in plain} if found else set()
+        values, room, lost_lengths = list[tuple[Value, int]](), MAX_DATA_BYTES, set[int]()
+        for variable, present in found:
+            value = Value(place=list(variable.place), role=variable.role.value, in_place=variable.in_place)
+            length = _length(present) if variable.in_step and variable.role is Role.HISTORY else 0
+            encoder = Encoder(room, weights)
+            try:
+                value.data, room = encoder.encode(present), encoder.room_bytes
+                value.is_model = variable.role is Role.DECIDED and _length(present) > 0 and self._is_model(present)
+            except ModelAliasError:
+                continue
+            except NotPlainError as error:
+                if not self._is_missed(variable, present):
+                    continue
+                value.lost = str(error)
+                lost_lengths.add(length)
+            values.append((value, length))
+        for value, length in values:  # the script may plot one list over the other
+            if length and length in lost_lengths and not value.lost:
+                value.data, value.lost = None, "goes with a list that cannot be kept"
+        return [value for value, _ in values]
+
+    def restore(self, values: Iterable[Value], *, is_edited: bool = False) -> list[Value]:
+        """Set the script's variables, and return the values for which that has failed."""
+        places, device, failed = Places(), next(self._model.parameters()).device, []
+        for value in values:
+            place = tuple(value.place)
+            try:
+                stored, present = decode(value.data, device), places.get(place)
+            except ValueError:
+                failed.append(value)
+                continue
+            # A flag may stand for something that this process has not done, such as unfreezing a layer.
+            if stored is True or place[-1] in self.data.counters:
+                continue
+            is_other = is_edited and not _are_alike(stored, present)
+            if is_other or not ((value.in_place and _fill(present, stored)) or places.set(place, stored)):
+                failed.append(value)
+        return failed
+
+    def texts_in(self, paths: list[str]) -> dict[str, str]:
+        """Return those of the script's constants that are a part of these paths."""
+        texts = {"\n".join(place): text for place, text in self.data.constant_texts(Places())} if paths else {}
+        parts = ((name, text, os.path.basename(text.rstrip(os.sep))) for name, text in texts.items())
+        return {name: text for name, text, part in parts if len(part) > 1 and any(part in path for path in paths)}
+
+    def have_changed(self, texts: dict[str, str]) -> bool:
+        """Return whether a result of `texts_in` is out of date, as with a folder that is named after the start."""
+        places = Places()
+        found = ((places.get(tuple(name.split("\n"))), text) for name, text in texts.items())
+        return any(present is not UNKNOWN and str(present) != text for present, text in found)
+
+    def patience(self) -> dict[Variable, Any]:
+        """Return the counts of validations without an improvement, and the flags that they may set."""
+        found = self.data.variables(Places()) if self.data.counted_exits else ()
+        return {
+            one: value
+            for one, value in found
+            if one.role in (Role.SCORE, Role.DECIDED) and (value is False or (one.counts and type(value) is int))
+        }
+
+    def give_patience_back(self, before: dict[Variable, Any]) -> None:
+        """Undo what has counted toward an early stop since `patience` has returned `before`."""
+        places = Places()
+        for variable, value in before.items():
+            present = places.get(variable.place)
+            if value is False or (type(present) is int and (present - value) * variable.counts > 0):
+                places.set(variable.place, value)
+
+    def _is_worth_keeping(self, variable: Variable, value: Any) -> bool:
+        """Return False for the reading of a clock, and for a store of data or weights that each step fills."""
+        if variable.reads_clock and type(value) is float:
+            age_s = time.monotonic() - self._began_s + SET_UP_S
+            if any(max(now - age_s, LEAST_CLOCK_S) <= value <= now for now in (time.time(), time.monotonic())):
+                return False
+        return not (variable.in_step and variable.role in (Role.HISTORY, Role.OTHER) and _has_arrays(value))
+
+    def _is_missed(self, variable: Variable, value: Any) -> bool:
+        """Return whether the user must hear that a value cannot be kept: it is a history, a score or a best model."""
+        if variable.role is not Role.DECIDED:
+            return variable.role is not Role.OTHER and (_length(value) > 0 or type(value).__name__ == "DataFrame")
+        return self._is_model(value)
+
+    def _is_model(self, value: Any) -> bool:
+        """Return whether a value is a copy of the model or of its weights."""
+        if isinstance(value, torch.nn.Module):
+            return set(self._model.parameters()).isdisjoint(value.parameters())
+        return isinstance(value, io.BytesIO | bytes) or has_weight(value, weight_shapes(self._model))
+
+
+def _length(value: Any) -> int:
+    return len(value) if issubclass(type(value), CONTAINERS) else 0
+
+
+def _has_arrays(value: Any, depth: int = 0) -> bool:
+    """Return whether the first entry of a container has an array or a tensor of several numbers."""
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return bool(np.prod(value.shape) > 1) and (depth > 0 or value.ndim > 1)
+    if depth > 2 or not isinstance(value, (*CONTAINERS, tuple)):
+        return False
+    entries = zip(range(8 if depth else 1), value.values() if isinstance(value, dict) else value, strict=False)
+    return any(_has_arrays(one, depth + 1) for _, one in entries)
+
+
+def _fill(present: Any, stored: Any) -> bool:
+    """Give a container the stored content; return False if it is of another kind."""
+    if type(present) is not type(stored):
+        return False
+    if isinstance(present, dict):
+        content = {key: present[key] if _fill(present.get(key), one) else one for key, one in stored.items()}
+        present.clear()
+        present.update(content)
+    elif isinstance(present, list | deque | set):
+        present.clear()
+        present.update(stored) if isinstance(present, set) else present.extend(stored)
+    elif isinstance(present, np.ndarray) and present.shape == stored.shape and present.flags.writeable:
+        present[...] = stored
+    else:
+        return False
+    return True
+
+
+def _are_alike(stored: Any, present: Any) -> bool:
+    """Return whether an edited script's history has entries of the same form as the stored one."""
+    if type(stored) is not type(present):
+        return False
+    if isinstance(stored, dict):
+        is_record = bool(present) and all(isinstance(key, str) for key in present)
+        shared = stored.keys() & present.keys()
+        has_same_keys = not is_record or stored.keys() == present.keys()
+        return has_same_keys and all(_are_alike(stored[key], present[key]) for key in shared)
+    if isinstance(stored, tuple):
+        return len(stored) == len(present)
+    if isinstance(stored, list | deque) and stored and present:
+        old, new = stored[0], present[0]
+        return _are_alike(old, new) and (not isinstance(old, list) or len(old) == len(new))
+    return getattr(stored, "shape", None) == getattr(present, "shape", None)

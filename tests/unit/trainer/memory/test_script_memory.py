@@ -1,0 +1,270 @@
+"""A script that is stopped and started again ends with the files and the data that it has without a stop."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import textwrap
+from pathlib import Path
+
+import pytest
+import torch
+
+from adpsgd_node.trainer.memory import script_memory, variables
+from support.counted_script import counted_scripts
+
+HEAD = """
+import copy, dataclasses, json, os, sys, torch
+def progress(): return script.header.global_samples
+def validate(): return abs(progress() - 30) / 10 + 0.5
+def learn():
+    train()
+    if progress() >= int(os.environ["STOP"]): raise KeyboardInterrupt
+def one_epoch():
+    for batch in loader: learn()
+def write(name, value, mode="w"):
+    with open(name, mode) as file: print(value, file=file)
+class Watcher:
+    top, idle, over = None, 0, False
+    def __call__(self, loss):
+        score = -loss
+        if self.top is None or self.beats(score):
+            self.top, self.idle = score, 0
+            torch.save(loss, "best.pt")
+            return
+        self.idle += 1
+        if self.idle >= 6: self.over = True
+    def beats(self, score): return score > self.top
+"""
+"""An epoch has 10 samples, and the model is best after the third one."""
+BEGIN = "best, best_at, history, saved = float('inf'), -1, [], []\n"
+KEEP = """
+loss = validate()
+history.append(loss)
+write("history", history)
+write("log", (at, loss), "a")
+write(f"sample_{at}", loss)
+saved.append(f"{at}-{loss}.pt")
+torch.save(loss, saved[-1])
+if len(saved) > 2: os.remove(saved.pop(0))
+if loss < best:
+    best, best_at = loss, at
+    torch.save(loss, "best.pt")
+"""
+END = "note((best, best_at, history, torch.load('best.pt')))\n"
+
+
+def indented(text: str, depth: int = 1) -> str:
+    return textwrap.indent(text, "    " * depth)
+
+
+EPOCHS = "for at in range(10):\n    one_epoch()\n"
+PLAIN = BEGIN + EPOCHS + indented(KEEP) + END
+FORMS = {
+    "module": PLAIN,
+    "function": f"def main():\n{indented(PLAIN)}main()",
+    "closure": f"def main():\n    {BEGIN}    def keep(at):\n        nonlocal best, best_at\n{indented(KEEP, 2)}"
+    f"{indented(EPOCHS)}        keep(at)\n    {END}main()",
+    "global": f"{BEGIN}def keep(at):\n    global best, best_at\n{indented(KEEP)}{EPOCHS}    keep(at)\n{END}",
+    "epochs since the best": BEGIN + EPOCHS + indented(KEEP) + "    if at - best_at > 4: break\n" + END,
+    "steps": f"{BEGIN}for at in range(1, 101):\n    learn()\n    if at % 10 == 0:{indented(KEEP, 2)}{END}",
+    "steps that validate first": f"{BEGIN}at = 0\nwhile at < 95:\n    if at % 10 == 0 and at:{indented(KEEP, 2)}"
+    f"    learn()\n    at += 1\n{END}",
+    "steps with an object": "watch = Watcher()\nfor at in range(1, 201):\n    learn()\n    if at % 10 == 0:\n"
+    "        watch(validate())\n        if watch.over: break\nnote(at)",
+    "object": f"watch = Watcher()\n{EPOCHS}    watch(validate())\n    if watch.over: break\nnote((at, watch.top))",
+    "method with callbacks": """
+@dataclasses.dataclass(slots=True)
+class State:
+    rows: list
+    smooth: float = 0.0
+class Trainer:
+    def __init__(self): self.state, self.callbacks = State([]), [Watcher()]
+    def fit(self):
+        for self.epoch in range(10):
+            one_epoch()
+            self.judge(validate())
+    def judge(self, loss):
+        self.state.rows += [{"epoch": self.epoch, "loss": torch.tensor(loss)}]
+        self.state.smooth = 0.5 * self.state.smooth + loss
+        for callback in self.callbacks: callback(loss)
+(trainer := Trainer()).fit()
+note(repr(trainer.state))
+""",
+    "dict and helpers": f"""
+state, curves = {{"best": 99.0}}, {{}}
+def record(table, **values):
+    for key in values: table.setdefault(key, []).append(values[key])
+{EPOCHS}    record(curves, loss=(loss := validate()))
+    is_best = loss < state["best"]
+    state["best"] = min(loss, state["best"])
+    if is_best: torch.save(loss, "best.pt")
+note((state, curves))
+""",
+    "returned": f"""
+def judge(loss, lowest):
+    if loss < lowest:
+        lowest = loss
+        torch.save(loss, "best.pt")
+    return lowest
+best = 99.0
+{EPOCHS}    best = judge(validate(), best)
+note(best)
+""",
+    "lowest of a list": f"losses = []\n{EPOCHS}    losses.append(validate())\n"
+    "    if losses[-1] == min(losses): torch.save(losses[-1], 'best.pt')\nnote(losses)",
+    "named after its loss": f"""
+best, path = 99.0, None
+{EPOCHS}    if (loss := validate()) < best:
+        if path: os.remove(path)
+        best, path = loss, f"best-{{loss}}.pt"
+        torch.save(loss, path)
+note(path)
+""",
+    "small copy in memory": f"best = 99.0\n{EPOCHS}    loss = validate()\n"
+    "    if loss < best: best, weights = loss, {'weight': torch.full((1, 1), loss)}\nnote(weights)",
+}
+
+
+class Desk:
+    """Starts scripts in one folder, each on a new node in the test's process."""
+
+    def __init__(self, patch: pytest.MonkeyPatch, folder: Path) -> None:
+        self.warnings: list[str] = []
+        self._patch, self._folder, self._numbers = patch, folder, itertools.count()
+        patch.setattr(script_memory, "warn", self.warnings.append)
+        patch.setattr(script_memory, "BUDGET", (math.inf, 0))
+        self.clear()
+
+    def clear(self) -> None:
+        self.kept = self._new_folder() / "kept"
+        self._patch.chdir(self._new_folder())
+
+    def start(self, source: str, *, stop: int = 999, **run) -> list:
+        """Return what the script has noted. stop: the run's progress at which the script is interrupted."""
+        self._patch.setenv("STOP", str(stop))
+        samples = 10 * ("one_epoch" in source or "loader" in source)
+        with contextlib.contextmanager(counted_scripts)(self._patch, self._new_folder()) as counted:
+            with contextlib.suppress(KeyboardInterrupt):
+                counted.run(HEAD + source, samples=samples, others=0, script_folder=str(self.kept), **run)
+            return counted.noted
+
+    def _new_folder(self) -> Path:
+        (folder := self._folder / f"folder-{next(self._numbers)}").mkdir()
+        return folder
+
+
+@pytest.fixture
+def desk(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Desk:
+    return Desk(monkeypatch, tmp_path)
+
+
+def files() -> dict[str, object]:
+    paths = (one for one in Path().rglob("*") if one.is_file())
+    return {str(one): torch.load(one) if one.suffix == ".pt" else one.read_text() for one in paths}
+
+
+def forms(*in_ci: str) -> list:
+    return [pytest.param(FORMS[name], id=name, marks=[] if name in in_ci else pytest.mark.slow) for name in FORMS]
+
+
+@pytest.mark.parametrize("source", forms("closure", "steps", "method with callbacks", "dict and helpers"))
+def test_two_stops_change_nothing(desk: Desk, source: str) -> None:
+    expected = desk.start(source), files()
+    desk.clear()
+    desk.start(source, stop=45)
+    desk.start(source, before=45, stop=75)
+    assert (desk.start(source, before=75), files()) == expected
+    assert not desk.warnings
+
+
+@pytest.mark.parametrize("source", forms("epochs since the best", "named after its loss"))
+@pytest.mark.parametrize("checkpoint", [pytest.param(0, marks=pytest.mark.slow), 44])
+def test_after_a_kill_only_a_log_shows_the_epochs_that_are_trained_again(desk: Desk, source: str, checkpoint: int):
+    expected = desk.start(source), files()
+    desk.clear()
+    desk.start(source, stop=75)
+    found = desk.start(source, before=checkpoint), files()
+    lines = expected[1].pop("log", "").splitlines()
+    assert found[1].pop("log", "").splitlines() == lines[:7] + lines[checkpoint // 10 :]
+    assert found == expected
+    assert not desk.warnings
+
+
+def test_epochs_that_other_nodes_have_trained_get_an_entry_and_use_up_no_patience(desk: Desk) -> None:
+    source = "watch, losses = Watcher(), []\nfor at in range(30):\n    one_epoch()\n    losses.append(validate())\n"
+    source += "    watch(losses[-1])\n    if watch.over: break\nnote(losses)"
+    desk.start(source, stop=85)
+    assert desk.start(source, before=120) == [[2.5, 1.5, 0.5, 1.5, 2.5, 3.5, 4.5, 5.5, *[9.5] * 4, 10.5]]
+    assert files() == {"best.pt": 0.5}
+
+
+def test_counts_of_steps_and_sums_of_one_epoch_begin_again(desk: Desk) -> None:
+    source = "steps, seen = 0, []\nfor at in range(6):\n    rows = []\n    for batch in loader:\n        steps += 1\n"
+    source += "        rows.append(1)\n        learn()\n        write('status', at)\n    seen.append(len(rows))\n"
+    desk.start(source, stop=45)
+    assert desk.start(source + "note((steps, seen))", before=45) == [(4 + 15, [10, 10, 10, 10, 5, 10])]
+
+
+def test_after_an_edit_the_history_goes_on_and_the_best_model_is_kept_beside_the_new_one(desk: Desk) -> None:
+    desk.start(PLAIN.replace("torch.save(loss, saved[-1])", "write(saved[-1], 0)"), stop=75)
+    ((best, _, history, _),) = desk.start(PLAIN, before=75, edits=1)
+    assert (best, history[:4], torch.load("best.before-restart.pt")) == (5.0, [2.5, 1.5, 0.5, 1.5], 0.5)
+    (warning,) = desk.warnings
+    assert "was edited" in warning
+    assert "best.before-restart.pt" in warning
+
+
+def test_after_an_edit_a_best_copy_in_memory_gets_a_warning(desk: Desk) -> None:
+    desk.start(FORMS["small copy in memory"], stop=45)
+    desk.start(FORMS["small copy in memory"], before=45, edits=1, stop=46)
+    assert "was edited" in desk.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("keeps", "reason"),
+    [
+        ("kept = copy.deepcopy(script.model)", "`kept`, holds a Linear"),
+        ("kept.load_state_dict(script.model.state_dict())", "`kept`, holds a Linear"),
+        ("kept = [torch.ones(1, 1), torch.ones(2**21)]", "`kept`, is too large"),
+        ("torch.save(loss, f'{out}/best.pt')", "another place"),
+        ("torch.save(loss, f'best-{out}.pt')", "another place"),
+        ("torch.save(loss, 'gone.pt')", "gone.pt is missing"),
+    ],
+)
+def test_a_score_whose_model_is_gone_is_not_restored(desk: Desk, keeps: str, reason: str) -> None:
+    source = "best, kept, out = 99.0, copy.deepcopy(script.model), f'start{progress()}'\nos.mkdir(out)\n"
+    source += f"{EPOCHS}    loss = validate()\n    if loss < best:\n        best = loss\n        {keeps}\n"
+    source += "note(best)\nprint(len([kept]))"
+    desk.start(source, stop=75)
+    Path("gone.pt").unlink(missing_ok=True)
+    assert desk.start(source, before=75) == [5.0]
+    (warning,) = desk.warnings
+    assert reason in warning
+    assert (files().get("start75/best.before-restart.pt") == 0.5) == ("{out}/" in keeps)
+
+
+@pytest.mark.parametrize(("checkpoint", "warnings"), [(30, 0), (15, 1)])
+def test_a_kill_right_after_a_save_loses_no_best_model(desk: Desk, checkpoint: int, warnings: int) -> None:
+    desk.start(PLAIN.replace(END, "    if at == 2: raise KeyboardInterrupt"))
+    ((best, best_at, history, saved),) = desk.start(PLAIN, before=checkpoint)
+    assert (best, best_at, history[:4], saved) == (0.5, 2, [2.5, 1.5, 0.5, 1.5], 0.5)
+    assert len(desk.warnings) == warnings == os.path.exists("best.before-restart.pt")
+
+
+def test_a_history_beyond_the_limit_is_named_and_the_best_score_is_kept(desk: Desk, monkeypatch) -> None:
+    monkeypatch.setattr(variables, "MAX_DATA_BYTES", 200)
+    desk.start(PLAIN, stop=75)
+    assert desk.start(PLAIN, before=75)[0][:2] == (0.5, 2)
+    assert "`history` is too large" in desk.warnings[0]
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "values": [], "epoch": "7"}'])
+def test_a_damaged_snapshot_is_named_and_the_files_are_still_put_back(desk: Desk, text: str) -> None:
+    desk.start(PLAIN, stop=31)
+    (desk.kept / "variables.json").write_text(text)
+    desk.start(PLAIN, before=31, stop=32)
+    assert files()["sample_2"] == "0.5\n"
+    assert "cannot read" in desk.warnings[0]
