@@ -18,6 +18,7 @@ The names below are loaded at first use, so that importing the package (as the d
 from __future__ import annotations
 
 import importlib
+import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -27,6 +28,11 @@ if TYPE_CHECKING:
     from adpsgd_node.trainer.rate.schedule import ProgressLR
 
 __all__ = ["Node", "Progress", "ProgressLR", "Result", "epoch_is_skipped", "join"]
+
+# A script that calls `join` under `up` reads its configuration before that call, so this import is the only moment at
+# which to begin watching. `config.py` explains the two variables, but other programs should not have to import it.
+if "_ADPSGD_SCRIPT_FOLDER" in os.environ and "_ADPSGD_AUTO_OPTIONS" not in os.environ:
+    importlib.import_module("adpsgd_node.system.config_files").CONFIG_FILES.watch()
 
 
 def __getattr__(name: str) -> object:

@@ -33,6 +33,7 @@ from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.auto.libraries import LIBRARIES
 from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.config_files import CONFIG_FILES
 from adpsgd_node.system.file_watch import WATCHED, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.patches import Patch
@@ -62,6 +63,7 @@ def main() -> None:
         watch_files(script_folder())
         children.watch_children()
         rewriting.rewrite_imports()
+    CONFIG_FILES.watch()
     if os.isatty(0) and not os.isatty(1):
         Patch.TERMINAL.put(os, "get_terminal_size", _terminal_size)
     try:

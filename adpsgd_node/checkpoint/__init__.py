@@ -9,8 +9,8 @@ moment, so a checkpoint or model gets its final name only once it is complete an
 - Models: `model_file` is the safetensors format. `model_draft` writes a model in one file or several, and
   `stored_model` reads it. `frozen_file` stores the frozen and constant tensors, which only the trainer has, and
   `best_file` the model of the best evaluation.
-- Runs: `run_file` stores what a node knows about its run. `run_folder` finds the runs in output folders, and resets
-  them.
+- Runs: `run_file` stores what a node knows about its run. `experiment_file` has what its script ran with.
+  `run_folder` finds the runs in output folders, and resets them.
 
 `json_fields` checks the fields of stored JSON objects. `daemon.checkpoint` decides when a node writes and reads its
 checkpoints.

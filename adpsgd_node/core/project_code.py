@@ -41,7 +41,7 @@ class ProjectCode:
     script: str = ""
     """Name of the script's own file in `files`; empty: it has none, as in a notebook."""
     files: Mapping[str, bytes] = field(default_factory=dict)
-    """Digests by relative path."""
+    """Digests of modules and configuration files, by relative path."""
     arguments: Mapping[str, bytes] = field(default_factory=dict)
     """Digests of the values, by the name of the option."""
     packages: Mapping[str, str] = field(default_factory=dict)
@@ -103,7 +103,8 @@ class CodeDifference:
 
     def phrases(self) -> list[str]:
         """Return the differences as phrases that can follow "with". They contain no value of an argument."""
-        files = [f"other code in {join_names(self.files)}"] * bool(self.files)
+        kind = "code" if all(name.endswith(".py") for name in self.files) else "content"
+        files = [f"other {kind} in {join_names(self.files)}"] * bool(self.files)
         arguments = [f"other arguments ({join_names(self.arguments, 10)})"] * bool(self.arguments)
         return [*files, *arguments, *self.packages]
 

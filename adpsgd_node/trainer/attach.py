@@ -21,6 +21,7 @@ from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
+from adpsgd_node.system.config_files import CONFIG_FILES
 from adpsgd_node.system.given_seeds import unseeded
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
@@ -28,6 +29,7 @@ from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
 from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
 from adpsgd_node.trainer.reporting.imported_code import imported_code
+from adpsgd_node.trainer.reporting.shared_folder import watch_folder
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.training import Training
@@ -280,6 +282,8 @@ def attach(
     if signal.getsignal(STACK_SIGNAL) is signal.SIG_DFL:  # leave the signal alone if the script handles it
         # At the daemon's signal, write the stack traces to stderr, even while no Python code can run.
         faulthandler.register(STACK_SIGNAL, file=_STDERR, all_threads=True)
+    if CONFIG_FILES.folder:
+        watch_folder(attached.run_id, CONFIG_FILES.folder)
     if child is not None:
         child.drain_timeout_s = model_buffer.header.drain_timeout_s
     return DaemonConnection(

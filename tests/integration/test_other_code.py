@@ -46,3 +46,17 @@ async def test_a_stale_module_and_another_argument_are_named_in_one_warning(node
         assert await reachability._upload_rate(Mock(address=seeds[0]), NodeConfig(run="test"), transport) > 0
     finally:
         await transport.close(grace_s=0.0)
+
+
+@pytest.mark.slow
+async def test_a_stale_configuration_that_a_script_reads_before_join_is_named(nodes: Nodes) -> None:
+    group, seeds = [], []
+    reading = SCRIPT.replace(", network", "\nscale = float(open(__file__.replace('train.py', 'scale.txt')).read())")
+    for name, scale in (("a", "1.0"), ("b", "0.5")):
+        (folder := nodes.folder / f"project-{name}").mkdir()
+        (folder / "train.py").write_text(reading.replace("network.SCALE", "scale"))
+        (folder / "scale.txt").write_text(scale)
+        group.append(nodes.start(name, "--samples=1000000", script=[str(folder / "train.py")], seeds=seeds, fresh=True))
+        seeds = [(await group[0].up()).self_member.address]
+    for node, other in zip(group, "ba", strict=True):
+        await node.says(f"{other} with other content in scale.txt.")

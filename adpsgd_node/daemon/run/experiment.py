@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from adpsgd_node.checkpoint.experiment_file import ExperimentRecord, read_experiment, write_experiment
-from adpsgd_node.checkpoint.run_folder import EARLIER
+from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, EARLIER
 from adpsgd_node.core.project_code import MAX_FILES, CodeDifference, ProjectCode
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script, script_arguments, script_name
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.source_files import source_digests
+from adpsgd_node.system.written_files import SCRIPT_FOLDER, written_files
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.code import decode_imported, encode_imported
@@ -63,7 +64,7 @@ class Experiment:
             return None
         if before is None:
             return None
-        paths = {name: Path(path) for name, path in before.paths.items()}
+        paths = {name: Path(path) for name, path in self._unwritten(before.paths).items()}
         if before.code.script and (script := project_script(command)) is not None:
             paths[before.code.script] = Path(*script)
         code = ProjectCode(script=before.code.script, files=source_digests(iter(paths.items()), MAX_FILES))
@@ -78,6 +79,8 @@ class Experiment:
         """
         code = decode_imported(attach.code)
         paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
+        outputs = paths.keys() - self._unwritten(paths).keys() - {code.script}
+        code = replace(code, files={name: digest for name, digest in code.files.items() if name not in outputs})
         record = ExperimentRecord(
             run_id=self._config.run,
             program=script_name(command),
@@ -103,6 +106,12 @@ class Experiment:
         """Warn if the experiment of a finished run has changed, for a node that ends without training."""
         if changes := self.changes(command):
             self._warn(changes, finished=True)
+
+    def _unwritten(self, paths: Mapping[str, str]) -> dict[str, str]:
+        """Leave out the files that the script has written in any start, such as a history that it reads to go on."""
+        checkpoints = self._config.checkpoint.checkpoints or self._config.folder / CHECKPOINTS
+        written = written_files(checkpoints / SCRIPT_FOLDER)
+        return {name: path for name, path in paths.items() if os.path.realpath(path) not in written}
 
     def _read(self) -> ExperimentRecord | None:
         try:

@@ -206,6 +206,12 @@ def _finishes(status: Status) -> str | None:
     """Explain a node that has made its last step; None if it has not."""
     short = falls_short(status.samples_total, status.samples_target, 0)
     match status.self_member.phase:
+        case Phase.FINISHED if not math.isnan(status.evidence.step_age_s):
+            return _told(
+                "has the run's model, but its script has not reached the end of its training loop",
+                f"The model is in {status.output}",
+                "wait; if the script hangs, stop this node and start it again",
+            )
         case Phase.FINISHED if short:
             return _told(
                 "has finished before the run's target",

@@ -1,4 +1,4 @@
-"""Describe the code that this script has imported, once, when it joins the run. Nodes compare these descriptions."""
+"""Describe the code and the configuration that this script has read when it joins the run. Nodes compare these."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from adpsgd_node.core.project_code import (
     is_valid_path,
     public_version,
 )
+from adpsgd_node.system.config_files import CONFIG_FILES
 from adpsgd_node.system.source_files import is_command, is_installed, source_digests
 
 
 def imported_code() -> tuple[ProjectCode, dict[str, str]]:
-    """Return digests of the script and of its modules outside environments, and the versions of its main packages.
+    """Return digests of the script, its configuration and the project's modules, and the versions of main packages.
 
     A file is named after its module, so that the name is the same wherever the project lies on a machine. The
     second result has the absolute path of each name.
@@ -41,6 +42,8 @@ def imported_code() -> tuple[ProjectCode, dict[str, str]]:
     elif main:
         script = os.path.basename(main)
         paths[script] = main
+    settings = CONFIG_FILES.found(main, paths.values())
+    names, paths = [*settings, *names], settings | paths
     digests = source_digests(((name, Path(paths[name])) for name in (script, *names) if is_valid_path(name)), MAX_FILES)
     versions = {name: _version(name) for name in (*MAIN_PACKAGES, package) if is_valid_name(name)}
     code = ProjectCode(

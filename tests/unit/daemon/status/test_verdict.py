@@ -17,6 +17,7 @@ from support.run_pictures import healthy
 
 LATE = Finding("slowed", "late", "It is 12 o'clock", "hurry")
 STUCK = Finding("stalled", "its script is stuck")
+ENDED = {"step_age_s": math.nan}
 STEPPING = {"script_pid": 4711, "script_age_s": 60.0, "step_age_s": 0.1, "exchange_age_s": 0.5}
 
 
@@ -55,8 +56,17 @@ CAUSES = {
     "no step": (told(evidence={"step_age_s": math.nan}), "takes no optimizer steps", "start the missing nodes"),
     "waits": (told(evidence={"steps_wait": True, "step_age_s": 40.0}), "is waiting for other nodes", "slowest node"),
     "refuses": (others(lambda entry: replace(entry, quarantine="norm jump")), "norm jump", "explain` on"),
-    "left open": (told(Phase.FINISHED), "has finished before the run's target", "start the nodes again"),
-    "finished": (told(Phase.FINISHED, samples_total=100, samples_target=100), "has finished", "nothing"),
+    "late script": (told(Phase.FINISHED), "has the run's model, but its script", "stop this node"),
+    "left open": (
+        told(Phase.FINISHED, evidence=ENDED),
+        "has finished before the run's target",
+        "start the nodes again",
+    ),
+    "finished": (
+        told(Phase.FINISHED, evidence=ENDED, samples_total=100, samples_target=100),
+        "has finished",
+        "nothing",
+    ),
     "settling": (told(Phase.SETTLING), "agreeing on the final model with the others", "wait"),
     "busy": (told(busy="validation"), "its script reports validation", "wait"),
     "left alone": (gone(), "the other nodes are gone", "restart them"),
