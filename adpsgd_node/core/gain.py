@@ -42,6 +42,9 @@ from adpsgd_node.core.instability import MAX_GAIN, SAFE_GAIN, Ceiling, Oscillati
 from adpsgd_node.core.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
+ABOVE_SAFE = 0.8
+"""The part of the gain above `SAFE_GAIN` that whole steps use. With all of it, SGD at a low rate on 32 replicas ended
+1.3 % above one machine (`benchmarks/rates`)."""
 MAX_PULL = 0.1
 """The most that a peer's own value moves the similarity in one exchange, as that value cannot be checked."""
 INTERVAL_ADAPTATION = 0.1
@@ -166,6 +169,8 @@ class Gain:
         drift_cost = DRIFT_COST * (1 - 1 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
+        if divisor == 1 and factor > SAFE_GAIN:
+            factor = SAFE_GAIN + ABOVE_SAFE * (factor - SAFE_GAIN)
         return cls(1 + trust * (min(limit, max(1.0, factor)) - 1), nodes, machines, outer_part)
 
     def rate_factor(self, done: float) -> float:

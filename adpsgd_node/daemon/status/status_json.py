@@ -104,7 +104,7 @@ def from_json(plain: Any) -> Status:
             **fields,
             self_member=_member(plain, plain["node"]),
             run_id=plain["run"],
-            worth=Worth(**worth, **{name: plain.get(name) or 0 for name in _BESIDE_WORTH}) if worth else None,
+            worth=Worth(**worth, **{name: plain[name] for name in _BESIDE_WORTH if plain.get(name)}) if worth else None,
             samples_target=plain["samples_target"] or 0,
             script_progress=_progress(plain["progress"]) if "progress" in plain else None,
             http_address=plain["http"],
