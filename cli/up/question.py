@@ -34,10 +34,12 @@ def wants_new_run(nodes: Sequence[NodeConfig], command: Sequence[str]) -> bool:
         return False
     termios.tcflush(STDIN, termios.TCIFLUSH)  # what was typed before the question is no answer to it
     print(f"The run {nodes[0].run!r} is unfinished, and has changed since its last start: {changes}.", file=sys.stderr)
+    terminal = select.poll()
+    terminal.register(STDIN, select.POLLIN)
     while True:
         question = "Continue with its model (c), or begin a new run, as --fresh does (b)? Nothing is deleted. [c/b] "
         print(question, end="", file=sys.stderr, flush=True)
-        if not select.select([STDIN], [], [], ANSWER_LIMIT_S)[0]:
+        if not terminal.poll(1000 * ANSWER_LIMIT_S):
             print(f"\nNo answer within {ANSWER_LIMIT_S:g} s, so the run continues.", file=sys.stderr)
             return False
         if not (line := os.read(STDIN, MAX_ANSWER_BYTES)):  # unbuffered, as further lines are for the script

@@ -41,6 +41,8 @@ class Run:
     def __init__(self, machine: Machine) -> None:
         self.trained: list[int] = []
         """The samples of all steps that have changed a model."""
+        self._note_trained = self.trained.extend
+        """A restart would take a list that the loop itself extends for the script's history, and restore it."""
         self.adam_steps: dict[str, int] = {}
         """Steps in each node's optimizer state when its script last joined."""
         self._machine, self._folder = machine, machine.folder
@@ -82,7 +84,7 @@ class Run:
                 optimizer.zero_grad()
                 (model["weight"] - batch.float().mean()).square().sum().backward()
                 optimizer.step()
-                self.trained += batch.tolist() * (node.step - before)
+                self._note_trained(batch.tolist() * (node.step - before))
                 time.sleep(0.2)  # stands for computation
                 if node.step >= job.most_steps:
                     break

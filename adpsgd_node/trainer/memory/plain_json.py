@@ -133,6 +133,8 @@ def _build(name: str, parts: list[Any], device: torch.device) -> Any:
             return array.reshape(())[()] if shape is None else array.reshape(shape)
         case "tensor", dtype, shape, on_device, text:
             data, dtype = bytearray(base64.b64decode(text)), vars(torch).get(dtype)
+            if not isinstance(dtype, torch.dtype):
+                raise TypeError("no dtype of torch")
             flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
             return flat.reshape(shape).to(device if on_device else "cpu", copy=True)
         case "record", module, qualname, values if names := _field_names(kind := _class_named(module, qualname)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import replace
 
 import pytest
@@ -107,6 +108,8 @@ def test_a_refusal_of_early_stopping_must_leave_the_run_open() -> None:
 
 def test_the_scripts_of_version_0_3_stay_as_they_were() -> None:
     text = "".join(source(habits) + source(habits, alone=True) + str(habits) for habits in map(draw_0_3, range(300)))
+    # Only the way to open the oracle's own notes may differ.
+    text = re.sub(r"# A node does not see .*\nnotes = .*", 'notes = open(f"{folder}/{name}.jsonl", "a")', text)
     assert hashlib.sha256(text.encode()).hexdigest() == SCRIPTS_OF_0_3
 
 

@@ -55,6 +55,9 @@ class EngineOfRecord:
     def freeze(self, frozen: bool) -> None:
         pass
 
+    def is_local(self, peer: NodeId) -> bool:
+        return False
+
     def may_exchange_with(self, peer: NodeId) -> bool:
         return True
 
