@@ -69,6 +69,11 @@ def warnings(node: NodeProcess) -> str:
     return "\n".join(line for line in node.text().splitlines() if " WARNING " in line)
 
 
+def assert_warns_only_of_the_edit(node: NodeProcess) -> None:
+    (warning,) = warnings(node).splitlines()
+    assert "the experiment has changed since this node's previous start (train.py)" in warning
+
+
 async def test_a_step_that_takes_long_is_ended_counted_and_kept_with_the_optimizer(nodes: Nodes) -> None:
     node = start(nodes, LONG)
     await node.says("made step 2")
@@ -79,7 +84,7 @@ async def test_a_step_that_takes_long_is_ended_counted_and_kept_with_the_optimiz
     steps, samples = await begins_with(again := start(nodes, QUICK))
     assert steps >= 2
     assert samples == 4 * steps, "what is counted is in the model, and in the optimizer"
-    assert not warnings(again)
+    assert_warns_only_of_the_edit(again)
 
 
 @pytest.mark.slow
@@ -119,7 +124,7 @@ async def test_nothing_is_lost_when_the_first_step_is_under_way(nodes: Nodes) ->
     assert not warnings(node)
     again = start(nodes, QUICK)
     assert await begins_with(again) == (0, 0)
-    assert not warnings(again)
+    assert_warns_only_of_the_edit(again)
 
 
 async def test_a_node_that_is_told_twice_says_what_is_in_no_checkpoint(nodes: Nodes) -> None:

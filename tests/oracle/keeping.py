@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 DEFINITIONS = """
-with open(f"{folder}/{name}.jsonl") as own_notes:
+# The node does not see that the script writes this file, and must not take it for a configuration.
+with open(os.open(f"{folder}/{name}.jsonl", os.O_RDONLY)) as own_notes:
     start = own_notes.read().count('{"kind": "start"')
 os.makedirs(desk := f"{folder}/{name}-files", exist_ok=True)
 def score_at(position, earlier):
