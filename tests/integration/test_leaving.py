@@ -124,7 +124,7 @@ async def test_nothing_is_lost_when_the_first_step_is_under_way(nodes: Nodes) ->
     assert not warnings(node)
     again = start(nodes, QUICK)
     assert await begins_with(again) == (0, 0)
-    assert_warns_only_of_the_edit(again)
+    assert not warnings(again)
 
 
 async def test_a_node_that_is_told_twice_says_what_is_in_no_checkpoint(nodes: Nodes) -> None:

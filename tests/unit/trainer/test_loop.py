@@ -283,7 +283,8 @@ def test_a_script_that_calls_join_keeps_its_saved_models_in_skipped_epochs(scrip
     save = torch.save
     for epoch in range(3):
         torch.save("before the restart", tmp_path / f"{epoch}.pt")
-    node = script.join(before=20, target=40, script_folder=str(tmp_path / "script-state"))
+    (tmp_path / "checkpoints/000001").mkdir(parents=True)  # the run has trained, but has no record of its files
+    node = script.join(before=20, target=40, script_folder=str(tmp_path / "checkpoints/script-state"))
     loader = node.loader(DataLoader(range(10)))
     for epoch in range(3):
         script.train(loader)
