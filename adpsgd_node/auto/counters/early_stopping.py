@@ -1,4 +1,4 @@
-"""Let the node hold back a script's early stopping while the script sees no new model.
+"""Suspend a script's early stopping while the script sees no new model.
 
     if waited >= 3:        if waited >= 3:
         break                  if not HOLDS: break

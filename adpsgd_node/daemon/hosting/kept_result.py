@@ -220,7 +220,7 @@ class KeptResult:
         return replace(agreed, written=self._written)
 
     async def give_back(self, model_buffer: ModelBuffer) -> None:
-        """Let a script that has attached train on from the result, as the run has more to train."""
+        """Copy the result into an attached script's model, as the run has more to train."""
         node = self._node
         if (result := node.training.result) is None:
             return

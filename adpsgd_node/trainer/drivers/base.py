@@ -52,7 +52,7 @@ class BaseDriver(LoopDriver):
             self._set_target(steps.place(count, self.loop.run(), steps.ratio)[1])
 
     def _set_target(self, samples: int, count: int = 0) -> None:
-        """Tell the daemon the script's target in samples, if it has changed; 0 withdraws it.
+        """Send the script's target in samples to the daemon, if it has changed; 0 withdraws it.
 
         count: the target in steps, if the samples are only an estimate from it.
         """

@@ -32,7 +32,7 @@ def config(**given: object) -> NodeConfig:
 
 
 def join(command=COMMAND, *, trained: int = 100) -> tuple[int, list[str]]:
-    """Let a script without a seed join; return the number of edits, and the warnings."""
+    """Join with a script that sets no seed; return the number of edits, and the warnings."""
     code = ProjectCode(script="train.py", files=source_digests(((name, Path(name)) for name in FILES), 3))
     paths = tuple(os.fsencode(os.path.abspath(name)) for name in FILES)
     attach = Attach(pid=1, tensors=(), code=encode_imported(code), code_paths=paths, unseeded=("random",))
