@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from adpsgd_node.core.exchange.interval import Situation, best_interval, speed_at
 from adpsgd_node.core.gain import Estimates
+from adpsgd_node.core.instability import MAX_GAIN, Ceiling
 
 MAX_DIVISOR = 32
 """Largest divisor; no larger one was tried."""
@@ -89,6 +90,7 @@ def expected(
     """
     estimates, choices = Estimates(similarity), []
     estimates.noise.value = 1 - similarity
+    estimates.ceiling = Ceiling(MAX_GAIN)  # only the run will show how far its steps move the weights
     for part in Offer(whole=accumulation, part=accumulation, any_part=True).parts():
         divisor = accumulation / part
         steps = estimates.interval.steps = max(1.0, interval, link_steps * divisor)

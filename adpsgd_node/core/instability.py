@@ -138,12 +138,12 @@ class Trust:
 class Ceiling:
     """The largest gain that one node's own steps allow. Nothing that a peer reports can raise it."""
 
-    def __init__(self) -> None:
+    def __init__(self, first: float = SAFE_GAIN) -> None:
         self.most = MAX_GAIN
         """What the versions of the run's nodes allow."""
         self._reach = 0.0
         """The mean `Stride.reach` of a single step; 0 before the first."""
-        self._grown = SAFE_GAIN
+        self._grown = first
 
     def stepped(self, stride: Stride, *, calm: bool) -> None:
         """Add one of this node's own changes. calm: whether the node sees neither oscillation nor jumps."""

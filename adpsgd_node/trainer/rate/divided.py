@@ -44,7 +44,7 @@ class DividedRate:
         """header: where the daemon reads what this script allows. view: where this rank reads the noise."""
         self._optimizers, self._steps, self._header, self._view = optimizers, steps, header, view
         self.applies = False
-        """Whether the steps need `factor`: a step was divided, here or where the optimizer's state comes from."""
+        """Whether the steps need `factor`: a step was divided, or an optimizer's moments were loaded."""
         self._norms = deque[float](maxlen=NORMS)
         self._clipped = 0.0
         """The part of the latest divided steps whose gradient the script has clipped."""
@@ -81,7 +81,7 @@ class DividedRate:
             self._divided_steps += 1
             if self._divided_steps <= NORMS or not self._divided_steps % NORM_EVERY:
                 self._watch_clipping()
-        self.applies = self.applies or self._divided_steps > 0 or max(map(moments_size.of, self._optimizers)) > 1
+        self.applies = self.applies or self._divided_steps > 0 or any(map(moments_size.is_known, self._optimizers))
         self._began_at = time.monotonic()
 
     def after_step(self, last_ended_at: float) -> None:

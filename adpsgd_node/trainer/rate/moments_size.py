@@ -23,6 +23,11 @@ def followed(optimizer: Optimizer, whole_steps: int) -> SecondMoments:
     return _followed[optimizer]
 
 
+def is_known(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer has a recorded size, which each further step must then update."""
+    return optimizer in _followed
+
+
 def of(optimizer: Optimizer) -> float:
     """Return the size of an optimizer's moments; 1 if all its steps were whole."""
     return _followed[optimizer].size if optimizer in _followed else 1.0

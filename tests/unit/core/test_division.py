@@ -98,3 +98,7 @@ def test_the_estimate_before_a_run_allows_for_the_link():
     fast, few, slow = expected(4, 8, 1, 0.01), expected(4, 2, 1, 0.01), expected(4, 8, 1, 50)
     assert fast.speed_up > 3 > few.speed_up > slow.speed_up
     assert (fast.divisor, few.divisor, slow.divisor) == (4, 2, 1)
+
+
+def test_an_estimate_for_many_machines_does_not_stop_at_the_first_ceiling():
+    assert expected(16, 16, 1.0, 0.0).speed_up > 10

@@ -58,7 +58,7 @@ def test_the_same_samples_move_the_weights_as_far_across_changes_of_the_part(kin
 
 
 @pytest.mark.parametrize("clips", [False, True])
-@pytest.mark.parametrize(("first", "then"), [([8] * 30, [2] * 120), ([2] * 120, [8] * 30)])
+@pytest.mark.parametrize(("first", "then"), [([8] * 30, [2] * 120), ([2] * 120, [8] * 30), ([8], [8] * 60 + [2] * 120)])
 def test_a_restart_with_another_part_moves_the_weights_as_far(tmp_path, first, then, clips):
     moved, _ = train(torch.optim.Adam, [*first, tmp_path / "state.pt", *then], clips=clips)
     assert moved == pytest.approx(train(torch.optim.Adam, first + then, clips=clips)[0], rel=0.01)
