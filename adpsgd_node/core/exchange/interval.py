@@ -49,9 +49,9 @@ MEASURED_EXCHANGES = 2
 KEPT = 0.7
 """Weight of a measurement of the cost, relative to the next one."""
 COLD_CACHES = 1.5
-"""The cost of an exchange, relative to the time that the script measurably loses. The daemon also displaces the
-script's data from the processor's caches. The value is a rough estimate from one script, whose daemon took 11 % of
-its core, and which lost 17 % of its steps."""
+"""The cost of the node's work, relative to the time that the script measurably loses. That work also displaces the
+script's data from the processor's caches. The value is an estimate from the scripts of `benchmarks/speed_up/computing`:
+a daemon that took 11 % of its core cost its script 17 % of the steps."""
 LARGEST_LOSS = 0.9
 """At most this part of the script's time counts as lost, so that the cost stays finite."""
 

@@ -6,6 +6,7 @@ import math
 import time
 from typing import NamedTuple
 
+from adpsgd_node.core.exchange.interval import COLD_CACHES
 from adpsgd_node.daemon.exchange.throttle import LARGEST_COST, ThreadTimes
 
 SMOOTHED_S = 10.0
@@ -44,7 +45,10 @@ def cost_between(before: Times, after: Times) -> Cost:
     # spare core. Waiting beyond the daemon's own time is due to other programs, which would delay plain Python as well.
     displaced_s = min(spent.daemon_s, spent.waited_s)
     # A script that computes on several cores loses only one of them meanwhile.
-    return Cost(spent.hooks_s / spent.clock_s, displaced_s / max(spent.clock_s, spent.script_s + displaced_s))
+    hooks, daemon = spent.hooks_s / spent.clock_s, displaced_s / max(spent.clock_s, spent.script_s + displaced_s)
+    # The script's own work also becomes slower, which no clock of the node shows.
+    with_cold_caches = COLD_CACHES / (1 + (COLD_CACHES - 1) * (hooks + daemon))
+    return Cost(hooks * with_cold_caches, daemon * with_cold_caches)
 
 
 class CostMeter:

@@ -72,17 +72,18 @@ class Training:
     ids=["one shared core", "a spare core", "other programs", "four busy cores"],
 )
 def test_the_daemon_costs_only_what_it_makes_the_script_wait(after: Times, cost: tuple[float, float]) -> None:
-    assert cost_between(START, after) == pytest.approx(cost)
+    # Of the script's own time, cold caches add half as much as the node takes.
+    assert cost_between(START, after) == pytest.approx([1.5 * part / (1 + 0.5 * sum(cost)) for part in cost])
 
 
 def test_the_cost_is_known_at_once_and_follows_a_change() -> None:
     meter = CostMeter()
     meter.add(START)
     meter.add(Times(1, 0.5, 0, 1, 0))
-    assert meter.cost.total == pytest.approx(0.5)
+    assert meter.cost.total == pytest.approx(0.75 / 1.25)
     for second in range(2, 60):
         meter.add(Times(second, 0.4 + 0.1 * second, 0, second, 0))
-    assert meter.cost.total == pytest.approx(0.1, abs=0.01)
+    assert meter.cost.total == pytest.approx(0.15 / 1.05, abs=0.01)
 
 
 def test_the_speed_up_includes_the_cost_and_counts_samples_as_the_run_does() -> None:
