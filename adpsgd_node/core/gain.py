@@ -54,6 +54,9 @@ SPEED_ADAPTATION_PER_STEP = 0.001
 """Parts of the way by which `MeanSpeed` falls toward the measured one: for each exchange, and for each own step."""
 DRIFT_COST = 0.4
 """How much of the speed-up many nodes give up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
+ADDED_REACH = 0.04
+"""Part of the weights' size by which the gain may add to a model's random walk between two exchanges. Without this
+limit, Muon at its best rate ended 4 to 5 % above one machine (`benchmarks/rates`)."""
 FREQUENT_STEPS = 2.0
 """Steps between two exchanges up to which the models do not drift apart enough to matter."""
 COOL_DOWN = 0.1
@@ -147,6 +150,7 @@ class Gain:
         outer_momentum: bool = True,
         divisor: float = 1.0,
         limit: float = SAFE_GAIN,
+        reach: float = 0.0,
     ) -> Gain:
         """Return the gain.
 
@@ -155,6 +159,7 @@ class Gain:
         outer_momentum: whether the script's optimizers allow outer momentum.
         divisor: k, if dividing the steps loses nothing.
         limit: the largest factor.
+        reach: `Ceiling.reach`; 0 if it is not known.
         """
         if nodes == 1:
             return cls(machines=machines)
@@ -169,6 +174,10 @@ class Gain:
         drift_cost = DRIFT_COST * (1 - 1 / nodes) if outer_momentum else DRIFT_COST
         drift = drift_cost * math.log(max(1.0, interval_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + drift)) * nodes / machines
+        # Long steps move the models far apart even at a low gain. But a factor below n / m would not make up for the
+        # slower nodes, which dilute the steps of the fastest.
+        if walk := reach * math.sqrt(max(1.0, interval_steps)):
+            factor = min(factor, max(nodes / machines, 1 + ADDED_REACH / walk))
         if divisor == 1 and factor > SAFE_GAIN:
             factor = SAFE_GAIN + ABOVE_SAFE * (factor - SAFE_GAIN)
         return cls(1 + trust * (min(limit, max(1.0, factor)) - 1), nodes, machines, outer_part)
@@ -384,7 +393,7 @@ class Estimates:
         of: `Gain.of` with n, m and c.
         """
         ceiling = self.ceiling.at(steps, divisor)
-        whole = of(steps / divisor, limit=max(SAFE_GAIN, ceiling))
+        whole = of(steps / divisor, limit=max(SAFE_GAIN, ceiling), reach=self.ceiling.reach)
         if divisor == 1:
             return whole
         ideal = of(steps / divisor, divisor=divisor, limit=MAX_GAIN)

@@ -141,7 +141,7 @@ class Ceiling:
     def __init__(self, first: float = SAFE_GAIN) -> None:
         self.most = MAX_GAIN
         """What the versions of the run's nodes allow."""
-        self._reach = 0.0
+        self.reach = 0.0
         """The mean `Stride.reach` of a single step; 0 before the first."""
         self._grown = first
 
@@ -150,11 +150,11 @@ class Ceiling:
         if not 0 < stride.reach < math.inf:
             return
         reach = stride.reach / stride.steps**STRIDE_GROWTH
-        self._reach += (REACH_ADAPTATION if self._reach else 1.0) * (reach - self._reach)
+        self.reach += (REACH_ADAPTATION if self.reach else 1.0) * (reach - self.reach)
         growth = 2 ** min(1.0, stride.steps / DOUBLING_STEPS)
         self._grown = min(MAX_GAIN, self._grown * growth) if calm else SAFE_GAIN
 
     def at(self, interval_steps: float, divisor: float = 1.0) -> float:
         """Return the ceiling for so many steps between two exchanges, each with 1 / `divisor` of the micro-batches."""
-        reach = self._reach * math.pow(interval_steps, STRIDE_GROWTH) / math.sqrt(divisor)
+        reach = self.reach * math.pow(interval_steps, STRIDE_GROWTH) / math.sqrt(divisor)
         return min(self.most, self._grown, MAX_REACH / reach if reach else math.inf)

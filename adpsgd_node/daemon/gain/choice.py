@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from adpsgd_node.core.exchange.interval import INTERVALS
-from adpsgd_node.core.gain import FREQUENT_STEPS, MOMENTUM_STEPS, Mode, rate_scale
+from adpsgd_node.core.gain import ADDED_REACH, FREQUENT_STEPS, MOMENTUM_STEPS, Mode, rate_scale
 from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
@@ -43,6 +43,8 @@ def why_low(meter: GainMeter) -> str:
             "The script's learning rate is near the highest that the model tolerates, so the nodes cannot raise it; "
             "with momentum or AdamW, more machines would probably help"
         )
+    if estimates.ceiling.reach > ADDED_REACH:
+        return "The script's learning rate is so high that the models would move too far apart if the nodes raised it"
     if interval > FREQUENT_STEPS and (interval > INTERVALS[-1] or similarity < ALIKE):
         return f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
     return (

@@ -8,7 +8,7 @@ import random
 import numpy as np
 import pytest
 
-from adpsgd_node.core.gain import Estimates, Gain
+from adpsgd_node.core.gain import ADDED_REACH, Estimates, Gain
 from adpsgd_node.core.instability import MAX_GAIN, MAX_REACH, RECOVERY_STEPS, SAFE_GAIN, Stride, Trust
 
 
@@ -122,9 +122,21 @@ def after_own_steps(reach, steps=100, turn=0.9):
     return estimates
 
 
-@pytest.mark.parametrize(("allowed", "factor"), [(2, SAFE_GAIN), (20, 20), (1e6, MAX_GAIN)])
+@pytest.mark.parametrize(("allowed", "factor"), [(5, SAFE_GAIN), (20, 20), (1e6, MAX_GAIN)])
 def test_the_gain_rises_as_far_as_own_steps_keep_the_models_close(allowed, factor):
     assert after_own_steps(MAX_REACH / allowed).gain(1000, 1000).factor == pytest.approx(factor)
+
+
+@pytest.mark.parametrize(("interval", "factor"), [(1, 3), (4, 2), (64, 1.25)])
+def test_very_long_steps_lower_the_gain_below_the_safe_one(interval, factor):
+    estimates = after_own_steps(ADDED_REACH / 2)
+    estimates.interval.steps = interval
+    assert estimates.gain(8, 8).factor == pytest.approx(factor)
+
+
+def test_very_long_steps_still_make_up_for_slower_nodes():
+    gain = after_own_steps(100 * ADDED_REACH).gain(4, 2)
+    assert (gain.factor, gain.speed_up) == (2, 1)
 
 
 def test_peers_alone_do_not_raise_the_gain_above_the_safe_one():

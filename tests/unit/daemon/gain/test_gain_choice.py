@@ -14,11 +14,12 @@ from adpsgd_node.daemon.gain.choice import GainChoice, why_low
 
 
 @pytest.mark.parametrize(
-    ("interval", "trust", "cause"), [(1, 1.0, "batch"), (100, 1.0, "one in 100 steps"), (1, 0.1, "tolerates")]
+    ("interval", "trust", "reach", "cause"),
+    [(1, 1.0, 0, "batch"), (100, 1.0, 0, "one in 100 steps"), (1, 0.1, 0, "tolerates"), (1, 1.0, 0.1, "too far apart")],
 )
-def test_a_low_gain_is_explained_by_its_cause(interval: float, trust: float, cause: str) -> None:
+def test_a_low_gain_is_explained_by_its_cause(interval: float, trust: float, reach: float, cause: str) -> None:
     estimates = Estimates()
-    estimates.interval.steps, estimates.trust.value = interval, trust
+    estimates.interval.steps, estimates.trust.value, estimates.ceiling.reach = interval, trust, reach
     assert cause in why_low(SimpleNamespace(estimates=estimates, ruled_out=RuledOut.NOTHING))
 
 
