@@ -77,6 +77,8 @@ def renew(name: str, options: argparse.Namespace) -> None:
         # A benchmark with a store of its own knows better where its results come from.
         commit, described = (stored["result"].get(key, stored[key]) for key in ("commit", "machine"))
         write(name, block, Origin(commit, machine.version_of(commit), described))
+        if part.plot:
+            part.plot(stored["result"], machine.ROOT / f"docs/images/{name}.png")
 
 
 def write(name: str, block: str, origin: Origin) -> None:

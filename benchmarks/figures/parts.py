@@ -6,11 +6,15 @@ docs/reference/performance.md or benchmarks/README.md.
 
 from __future__ import annotations
 
+import itertools
 import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+
+from figures import plots
 
 Result = dict[str, Any]
 
@@ -27,6 +31,8 @@ class Part:
     """Further options, which make it tiny."""
     table: Callable[[Result], str]
     """Formats that object as Markdown."""
+    plot: Callable[[Result, Path], None] | None = None
+    """Draws that object into the file docs/images/NAME.png, which a page shows."""
 
 
 def markdown(head: Sequence[object], rows: Iterable[Sequence[object]]) -> str:
@@ -40,14 +46,18 @@ def percent(fraction: float, digits: int = 0) -> str:
 
 
 def computing(result: Result) -> str:
-    """Format a column for each script. A figure is the median over the seeds for which its cells have a result."""
+    """Format a column for each script. A figure is over the seeds for which its cells have a result.
+
+    Losses are means. All other figures are medians, as a single run may be disturbed.
+    """
 
     def row(title: str, form: str, figure: Callable[..., float | None], *kinds: str) -> list[str]:
         cells = []
         for runs in result["scripts"].values():
             seeds = [seed for seed in runs.get(kinds[0], {}) if all(seed in runs.get(kind, {}) for kind in kinds)]
             found = [one for seed in seeds if (one := figure(*(runs[kind][seed] for kind in kinds))) is not None]
-            cells.append(form.format(statistics.median(found)).replace("%", " %") if found else "")
+            middle = statistics.fmean if "loss" in title else statistics.median
+            cells.append(form.format(middle(found)).replace("%", " %") if found else "")
         return [title, *cells]
 
     def speed(run: Result) -> float:
@@ -131,6 +141,37 @@ def speed_up(result: Result) -> str:
 
     tasks = result["tasks"]
     return markdown(["machines", *tasks], zip(next(iter(tasks.values())), *map(cells, tasks.values()), strict=True))
+
+
+def many_divided(result: Result) -> str:
+    alone, rates = statistics.fmean(result["losses"]), result["other_rates"]
+    above, sooner = 100 * (result["loss"] / alone - 1), result["alone_s"] / result["seconds"]
+    rows = [
+        ["one, three seeds", ", ".join(f"{loss:.3f}" for loss in result["losses"]), f"{result['alone_s']:.0f}"],
+        [f"one, at the rates {', '.join(rates)}", ", ".join(f"{loss:.3f}" for loss in rates.values()), ""],
+        [
+            f"{result['nodes']} nodes",
+            f"{result['loss']:.3f} ({above:+.1f} %)",
+            f"{result['seconds']:.0f} ({sooner:.1f})",
+        ],
+    ]
+    return markdown([f"machines, at the rate {result['rate']:g}", "held-out loss", "seconds (speed-up)"], rows)
+
+
+def scaling(result: Result) -> str:
+    rows = [
+        [
+            f"{row['task']} (loss {row['alone']:.3f} at the rate {row['rate']:g})"
+            * (row["task"] != before.get("task")),
+            row["replicas"],
+            _beside(row["loss"], row["alone"], row["speed_up"]),
+            f"{row['all_reduce_speed_up']:.2f} ({row['all_reduce_rate']:g})",
+            f"{row['speed_up'] / row['all_reduce_speed_up']:.2f}",
+        ]
+        for before, row in itertools.pairwise([{}, *result["rows"]])
+    ]
+    head = ["adpsgd-node: loss (speed-up)", "all-reduce: speed-up (its rate)", "ratio of the speed-ups"]
+    return markdown(["one machine", "replicas", *head], rows)
 
 
 def slow_speed_up(result: Result) -> str:
@@ -392,6 +433,14 @@ PARTS = {
         'make -s speed-up DO="table"',
         'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"',
         speed_up,
+    ),
+    "many-divided": Part("32 nodes", 'make -s speed-up DO="many"', 'DO="many --small --nodes 2"', many_divided),
+    "scaling": Part(
+        "Up to 128 replicas",
+        "PYTHONPATH=benchmarks python -m rates scaling",
+        "--batches 64 --replicas 2",
+        scaling,
+        plots.scaling,
     ),
     "links": Part(
         "Slow links",

@@ -1,6 +1,7 @@
 """Measure learning rates with replicas of a small language model in one process. The last line is one JSON object.
 
     PYTHONPATH=benchmarks python -m rates gain       # --adascale at four rates, for 2 to 32 replicas
+    PYTHONPATH=benchmarks python -m rates scaling    # up to 128 replicas, beside all-reduce; also a convolutional net
     PYTHONPATH=benchmarks python -m rates rare       # slow links, with and without outer momentum
     PYTHONPATH=benchmarks python -m rates interval   # fast links, at the chosen intervals
     PYTHONPATH=benchmarks python -m rates divide     # divided steps; goes on where an earlier call has ended
@@ -21,6 +22,7 @@ from rates.divide import STEPS, divisions
 from rates.gain import BEST_RATES, gains
 from rates.interval import intervals
 from rates.rare import GROUPS, compare
+from rates.scaling import TASKS, scaling
 
 
 def main() -> None:
@@ -30,6 +32,10 @@ def main() -> None:
     of_gain.add_argument("--optimizers", nargs="+", choices=BEST_RATES, default=list(BEST_RATES))
     of_gain.add_argument("--replicas", type=int, nargs="+", default=[2, 4, 8, 32])
     of_gain.add_argument("--batches", type=int, default=8192, help="of one machine")
+    of_scaling = verbs.add_parser("scaling")
+    of_scaling.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    of_scaling.add_argument("--replicas", type=int, nargs="+", default=[2, 8, 32, 128])
+    of_scaling.add_argument("--batches", type=int, default=32768, help="of one machine")
     of_rare = verbs.add_parser("rare")
     of_rare.add_argument("--groups", nargs="+", choices=GROUPS, default=list(GROUPS), metavar="TITLE")
     of_rare.add_argument("--batches", type=int, default=4096, help="of one machine, at most")
@@ -48,6 +54,9 @@ def main() -> None:
     torch.set_flush_denormal(True)  # else runs near divergence take several times as long
     if options.verb == "gain":
         print(json.dumps({"rows": list(gains(options.optimizers, options.replicas, options.batches))}))
+    elif options.verb == "scaling":
+        found = [row for name in options.tasks for row in scaling(TASKS[name], options.replicas, options.batches)]
+        print(json.dumps({"rows": found}))
     elif options.verb == "rare":
         print(json.dumps({"rows": list(compare(options.groups, options.batches))}))
     elif options.verb == "divide":

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from adpsgd_node.core.gain import MAX_COORDINATES, Estimates
 from adpsgd_node.core.instability import Stride
-from rates.model import CONTEXT, Model, texts, windows_at
+from rates.model import Model, Problem
 
 BEST_RATES = {"AdamW": 4e-3, "SGD": 0.04, "Muon": 4e-3}
 """One machine's best rates at width 32, among their multiples by powers of two; for Muon, half of its best."""
@@ -44,9 +44,14 @@ def schedule(done: float) -> float:
     return 0.1 + 0.9 * done / 0.05 if done < 0.05 else 0.1 + 0.45 * (1 + math.cos(math.pi * min(1.0, done)))
 
 
-def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, width: int = 32) -> None:
-    """Train the runs to their ends, and set their results. Each replica starts one exchange in each step."""
-    model, (text, test), partners = Model(width), texts("source"), random.Random(0)
+def train(
+    runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, problem: Problem | None = None, batch: int = 0
+) -> None:
+    """Train the runs to their ends, and set their results. Each replica starts one exchange in each step.
+
+    problem, batch: by default, the language model of width 32 with `BATCH` windows in a step.
+    """
+    model, batch, partners = problem or Model(32), batch or BATCH, random.Random(0)
     weights = model.first_parameters([run.seed for run in runs])[:, None].repeat(1, replicas, 1)  # [runs, replicas, P]
     first, second = torch.zeros_like(weights), torch.zeros_like(weights)
     sampled = slice(None, None, -(-weights.shape[-1] // MAX_COORDINATES) | 1)
@@ -57,15 +62,15 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
     while live:
         step += 1
         rows = weights.flatten(0, 1).detach().requires_grad_()
-        starts = torch.randint(len(text) - CONTEXT, [len(rows), BATCH], generator=draws)
-        losses = model.losses(rows, windows_at(text, starts))
+        losses = model.drawn_losses(rows, batch, draws)
         (gradients,) = torch.autograd.grad(losses.sum(), rows)
         gradients = gradients.view_as(weights).nan_to_num_(0, 0, 0)
         if replicas > 1:
             _exchange(live, weights, moved, partners)
         update = update_of(optimizer, model, weights, gradients, (first, second), step)
         before, moved = moved, update[..., sampled].clone()
-        _watch(live, before, moved, weights[..., sampled], losses.detach())
+        if replicas > 1:
+            _watch(live, before, moved, weights[..., sampled], losses.detach())
         gains = [[one.gain(replicas, replicas) for one in run.estimates] for run in live]
         rates = [
             [run.rate * schedule(run.done) * one.rate_factor(run.done) for one in own]
@@ -76,7 +81,7 @@ def train(runs: Sequence[Run], optimizer: str, replicas: int, *, batches: int, w
         for place, (run, own) in enumerate(zip(live, gains, strict=True)):
             run.done += sum(gain.weight for gain in own) / batches
             if run.done > 1 - 1e-9:
-                found = model.losses(weights[place].mean(0)[None], test[None]).item()
+                found = model.held_out_loss(weights[place].mean(0))
                 run.loss, run.speed_up = found if math.isfinite(found) else math.inf, batches / step
                 print(optimizer, replicas, run, file=sys.stderr, flush=True)
         if len(keep := [place for place, run in enumerate(live) if math.isnan(run.loss)]) < len(live):
@@ -115,7 +120,7 @@ def _exchange(runs: Sequence[Run], weights: Tensor, moved: Tensor, partners: ran
 
 
 def update_of(
-    optimizer: str, model: Model, weights: Tensor, gradients: Tensor, moments: tuple[Tensor, Tensor], step: int
+    optimizer: str, model: Problem, weights: Tensor, gradients: Tensor, moments: tuple[Tensor, Tensor], step: int
 ) -> Tensor:
     """Return what a step with a rate of 1 subtracts from the weights, with their decay; advance the moments."""
     first, second = moments
@@ -126,6 +131,7 @@ def update_of(
     second.lerp_(gradients * gradients, 0.05)
     update = first / (1 - 0.9**step) / (second / (1 - 0.95**step)).sqrt_().add_(1e-8)
     if optimizer == "Muon":  # for the matrices of the blocks; the embeddings keep AdamW
+        assert isinstance(model, Model), "only the language model has blocks"
         for start, (rows, columns) in list(model.places())[2:]:
             part = slice(start, start + rows * columns)
             nesterov = gradients[..., part].lerp(first[..., part], 0.9).reshape(-1, rows, columns)

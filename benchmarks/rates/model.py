@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from pydoc_data.topics import topics
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -41,6 +42,19 @@ def windows_at(text: Tensor, starts: Tensor) -> Tensor:
     return text[starts[..., None] + torch.arange(CONTEXT + 1)]
 
 
+class Problem(Protocol):
+    """A model with its data."""
+
+    def first_parameters(self, seeds: Sequence[int]) -> Tensor:
+        """Return an untrained model for each seed, [seeds, parameters]."""
+
+    def drawn_losses(self, parameters: Tensor, batch: int, draws: torch.Generator) -> Tensor:
+        """Return the mean loss [rows] of each of the models [rows, parameters] on a random batch of its own."""
+
+    def held_out_loss(self, parameters: Tensor) -> float:
+        """Return the loss of one model [parameters] on data that it has not trained on."""
+
+
 @dataclass(frozen=True)
 class Model:
     """A transformer that predicts the next byte."""
@@ -67,6 +81,15 @@ class Model:
             x = x.baddbmm(self._norm(x).bmm(mlp_in).relu_(), mlp_out)
         logits = self._norm(x).bmm(embed.transpose(1, 2)).flatten(0, 1)
         return functional.cross_entropy(logits, windows[..., 1:].flatten(), reduction="none").view(rows, -1).mean(1)
+
+    def drawn_losses(self, parameters: Tensor, batch: int, draws: torch.Generator) -> Tensor:
+        """Return `losses` on random windows of Python's source."""
+        text, _ = texts("source")
+        starts = torch.randint(len(text) - CONTEXT, [len(parameters), batch], generator=draws)
+        return self.losses(parameters, windows_at(text, starts))
+
+    def held_out_loss(self, parameters: Tensor) -> float:
+        return self.losses(parameters[None], texts("source")[1][None]).item()
 
     def places(self) -> Iterator[tuple[int, tuple[int, int]]]:
         """Yield where each matrix begins among the parameters, and its shape; the two embeddings come first."""

@@ -7,6 +7,7 @@
     make speed-up DO=recipes                          # recipes with gradient accumulation; one of them needs trl
     make speed-up DO=table                            # tiny models, whose steps sleep
     make speed-up DO=links                            # the same over slow links
+    make speed-up DO=many                             # 32 nodes, whose micro-batches sleep; takes 14 GB of memory
     make speed-up DO=pretrained                       # pretrained models, whose steps compute
     make speed-up DO="pretrained --cells resnet-4"    # measure only these cells; without names, only print the table
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
@@ -29,8 +30,9 @@ from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import computing, pretrained, recipes, slow_speed_up, speed_up
+from figures.parts import computing, many_divided, pretrained, recipes, slow_speed_up, speed_up
 
+from speed_up import many
 from speed_up.computing import table as computing_table
 from speed_up.computing.cells import RECIPES, Kind
 from speed_up.pretrained.cells import CELLS
@@ -67,7 +69,7 @@ def print_rates(task: Task, data: Path) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["computing", "recipes", "table", "links", "pretrained", "rates", "links-rates"]
+    verbs = ["computing", "recipes", "table", "links", "pretrained", "many", "rates", "links-rates"]
     parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first five")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
@@ -75,7 +77,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--rows", nargs="+", choices=ROWS | SLOW_ROWS, default=list(ROWS | SLOW_ROWS))
     parser.add_argument("--cells", nargs="*", choices=CELLS, default=list(CELLS), help="of the pretrained models")
     parser.add_argument("--recipes", nargs="*", choices=recipes_table.CELLS, default=recipes_table.CELLS)
-    parser.add_argument("--small", action="store_true", help="train the pretrained and computing scripts only briefly")
+    parser.add_argument("--nodes", type=int, default=32, help="of the verb `many`")
+    parser.add_argument("--small", action="store_true", help="train only briefly; not for `table` and `links`")
     group, kinds = parser.add_argument_group("scripts that compute"), [kind.value for kind in Kind]
     group.add_argument("--scripts", nargs="+", choices=RECIPES, default=list(RECIPES))
     group.add_argument("--kinds", nargs="*", choices=[*kinds, computing_table.RATES], default=kinds, help="none: print")
@@ -90,6 +93,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         failed = measure_computing(options)
     elif options.verb == "recipes":
         failed = measure_recipes(options)
+    elif options.verb == "many":
+        folder = options.folder or machine.ROOT / f"build/speed-up/many{'-small' * options.small}"
+        found, failed = many.measure(folder.absolute(), options.nodes, small=options.small), []
+        print(many_divided(found), json.dumps(found), sep="\n")
     elif options.verb in {None, "pretrained"}:
         table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)
         cells, failed = table.lacking(options.cells), []  # first, so that a missing package is not reported after hours

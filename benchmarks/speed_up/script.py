@@ -98,7 +98,7 @@ def main(options: argparse.Namespace) -> None:
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: warm_cosine(step / steps))
 
     if options.start:
-        _wait_for(options.start)
+        wait_for(options.start)
     due = time.monotonic()
     for _ in range(options.epochs):
         for batch, wanted in loader:
@@ -112,7 +112,7 @@ def main(options: argparse.Namespace) -> None:
             optimizer.step()
             scheduler.step()
             if options.go_on and scheduler.last_epoch >= FIRST_STEPS and not options.go_on.exists():
-                _wait_for(options.go_on)
+                wait_for(options.go_on)
     ended = time.time()
 
     with torch.no_grad():
@@ -121,7 +121,7 @@ def main(options: argparse.Namespace) -> None:
     Path("result.json").write_text(json.dumps({"loss": loss, "last_step": last_step, "ended": ended}))
 
 
-def _wait_for(file: Path) -> None:
+def wait_for(file: Path) -> None:
     """Create the file `ready` for the benchmark, then block until the benchmark creates `file`."""
     Path("ready").touch()
     while not file.exists():

@@ -9,12 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
+from rates.convolutional import curves
 from rates.model import CONTEXT, texts, windows_at
 from torch import Tensor
 
 from speed_up.script import Transformer, convolutional
-
-SCRIPT = Path(__file__).with_name("script.py")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +31,7 @@ class Task:
     width: int = 32
     pretrained: Task | None = None
     """The training from whose model this one goes on."""
+    script: str = "script.py"
 
     @property
     def values(self) -> int:
@@ -43,7 +43,8 @@ class Task:
         """Return the script with its arguments. folder: that of `prepare`."""
         options = {"epochs": self.epochs, "batch": self.batch, "rate": rate or self.rate, "width": self.width}
         weights = [f"--weights={folder / self.pretrained.name / 'weights.pt'}"] if self.pretrained else []
-        return [str(SCRIPT), str(folder / f"{self.name}.pt"), *(f"--{k}={v}" for k, v in options.items()), *weights]
+        script = Path(__file__).with_name(self.script)
+        return [str(script), str(folder / f"{self.name}.pt"), *(f"--{k}={v}" for k, v in options.items()), *weights]
 
 
 PRETRAINING = Task("pretraining", "", 4096, 1, 32, 8e-3)
@@ -121,18 +122,7 @@ def prepare(folder: Path, tasks: Iterable[Task]) -> None:
 def _data(task: Task) -> list[Tensor]:
     """Return the inputs and labels for training, and those that are held out."""
     if task.name == CONVOLUTIONAL.name:
-        return [*_curves(task.batches * task.batch, seed=1), *_curves(16384, seed=2)]
+        return [*curves(task.batches * task.batch, seed=1), *curves(16384, seed=2)]
     train, test = texts("manual" if task.pretrained else "source")
     starts = torch.linspace(0, len(train) - CONTEXT - 1, task.batches * task.batch).long()
     return [part.long() for windows in (windows_at(train, starts), test) for part in (windows[:, :-1], windows[:, 1:])]
-
-
-def _curves(count: int, seed: int) -> tuple[Tensor, Tensor]:
-    """Return noisy curves [count, 1, 40] and their classes [count]. Each class is a shape, shifted and stretched."""
-    waves = torch.randn(10, 4, generator=torch.Generator().manual_seed(0))  # of each class: amplitudes of four sines
-    draws = torch.Generator().manual_seed(seed)
-    classes = torch.randint(10, [count], generator=draws)
-    start, length, height = torch.rand(3, count, 1, generator=draws)
-    within = ((torch.arange(40) - 18 * start) / (12 + 10 * length)).clamp(0, 1)  # [count, 40], 0..1 along the shape
-    shapes = (waves[classes, None] * torch.sin(torch.pi * within[..., None] * torch.arange(1, 5))).sum(-1)
-    return ((0.4 + 0.4 * height) * shapes + 0.45 * torch.randn(count, 40, generator=draws))[:, None], classes

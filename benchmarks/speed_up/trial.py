@@ -66,7 +66,9 @@ class Trial:
             homes[number].mkdir(parents=True, exist_ok=True)
             with (homes[number] / "output.log").open("ab") as log:
                 command = self._command(number, addresses, folder / "start", f"{HOST}:0" if number else http)
-                environment = child_environment(overrides={"OMP_NUM_THREADS": "1"})
+                environment = child_environment(
+                    overrides={"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[1])}
+                )
                 return subprocess.Popen(
                     command, cwd=homes[number], env=environment, stdout=log, stderr=log, start_new_session=True
                 )

@@ -6,13 +6,17 @@ import enum
 from dataclasses import dataclass
 from pathlib import Path
 
+from speed_up.computing import readme
+
 SMALL = 8
 """`--small` divides the samples by this. A still shorter run would end before the second node has joined."""
+README = "readme"
+"""The recipe that runs the script in README.md, with the rate and batch that stand there. It has no cells of DDP."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
-    """One training of `script.py`, which takes about a minute on one core of 2 GHz."""
+    """One training, usually of `script.py`, which takes about a minute on one core of 2 GHz."""
 
     name: str
     title: str
@@ -27,6 +31,7 @@ class Recipe:
 RECIPES = {
     recipe.name: recipe
     for recipe in (
+        Recipe(README, "README's MLP", 160_000, 5, 256, 2e-3),
         Recipe("line", "linear, 2 tensors", 256_000, 8, 64, 0.2),
         Recipe("mlp", "MLP, 280,000 parameters", 256_000, 3, 128, 32e-3),
         Recipe("deep", "residual, 302 tensors", 64_000, 2, 64, 48e-3),
@@ -65,11 +70,14 @@ class Cell:
         kind = f"{self.kind}-divided" if self.divided else self.kind
         return f"{self.recipe.name}-{kind}-rate{self.rate_percent}-epochs{self.epochs_percent}-seed{self.seed}"
 
-    def script(self, *, small: bool) -> list[str]:
-        """Return the script with its arguments."""
+    def script(self, folder: Path, *, small: bool) -> list[str]:
+        """Return the script with its arguments. folder: for a script that must first be written."""
         recipe = self.recipe
+        samples = recipe.samples // SMALL if small else recipe.samples
+        if recipe.name == README:
+            return [str(readme.written(folder, self.seed, samples))]
         options = {
-            "samples": recipe.samples // SMALL if small else recipe.samples,
+            "samples": samples,
             "epochs": recipe.epochs * self.epochs_percent / 100,
             "batch": recipe.batch // 2 if self.divided else recipe.batch,
             "rate": recipe.rate * self.rate_percent / 100,

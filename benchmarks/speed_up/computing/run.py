@@ -39,7 +39,7 @@ def run(cell: Cell, folder: Path, *, small: bool, bin_folder: Path) -> dict[str,
 
     bin_folder: has the command `adpsgd-node` that nodes are started with.
     """
-    scripts = [cell.script(small=small)] * (1 if cell.kind is Kind.PLAIN else 2)
+    scripts = [cell.script(folder.parent, small=small)] * (1 if cell.kind is Kind.PLAIN else 2)
     homes = run_scripts(scripts, cell.kind, cell.name, folder, bin_folder)
     return combined(homes) | (from_terminals([_shown(home) for home in homes]) if cell.kind in WITH_NODES else {})
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import machine
 
-from speed_up.computing.cells import RECIPES, Cell, Kind, Recipe
+from speed_up.computing.cells import README, RECIPES, Cell, Kind, Recipe
 from speed_up.computing.run import run
 from speed_up.store import Store
 
@@ -68,7 +68,7 @@ class Table(Store):
 
     def _cells(self, recipes: list[Recipe], kinds: Collection[str]) -> Iterator[Cell]:
         """Yield each cell once those before it have run. Kinds alternate, as the machine's speed drifts."""
-        for recipe in recipes:
+        for recipe in (one for one in recipes if one.name != README):
             if RATES in kinds:
                 yield from (Cell(recipe, Kind.PLAIN, rate_percent=rate) for rate in (50, 100, 200))
             if Kind.DDP in kinds:

@@ -1,0 +1,26 @@
+"""Draw the pictures that stand beside measured tables."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+
+def scaling(result: dict[str, Any], file: Path) -> None:
+    """Plot the speed-up over the number of replicas, with a panel for each task."""
+    from matplotlib.figure import Figure  # late: most tables need no picture
+
+    tasks = list(dict.fromkeys(row["task"] for row in result["rows"]))
+    figure = Figure(figsize=(4.2 * len(tasks), 3.4), layout="constrained")
+    for task, panel in zip(tasks, figure.subplots(1, len(tasks), sharey=True, squeeze=False).flat, strict=True):
+        rows = [row for row in result["rows"] if row["task"] == task]
+        counts = [1, *(row["replicas"] for row in rows)]
+        panel.loglog(counts, counts, ":", color="gray", label="linear", base=2)
+        for key, label in (("all_reduce_speed_up", "all-reduce, tuned"), ("speed_up", "adpsgd-node")):
+            panel.plot(counts, [1, *(row[key] for row in rows)], "o-", label=label)
+        panel.set_xticks(counts, map(str, counts))
+        panel.set_yticks(counts, map(str, counts))
+        panel.set(title=task, xlabel="replicas")
+    figure.axes[0].set_ylabel("speed-up in steps")
+    figure.axes[0].legend()
+    figure.savefig(file, dpi=100)

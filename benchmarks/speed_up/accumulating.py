@@ -1,0 +1,56 @@
+"""An ordinary script for one machine that fine-tunes the transformer of `script.py` with gradient accumulation.
+
+Each micro-batch sleeps until it has lasted `--step-s`, so that many nodes fit on few cores.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+from speed_up.script import Transformer, parse, wait_for, warm_cosine
+
+ACCUMULATION = 32
+
+
+def main(options: argparse.Namespace) -> None:
+    """Train, and write the held-out loss and the times of the last step and the end into this folder."""
+    torch.set_num_threads(1)
+    torch.manual_seed(options.seed)
+    inputs, labels, test_inputs, test_labels = torch.load(options.data)
+    loader = DataLoader(TensorDataset(inputs, labels), batch_size=options.batch, shuffle=True)
+    model = Transformer(options.width)
+    model.load_state_dict(torch.load(options.weights))
+    optimizer = torch.optim.AdamW(model.parameters(), options.rate, (0.9, 0.95), weight_decay=0.1, fused=True)
+    steps = options.epochs * len(loader) // ACCUMULATION
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: warm_cosine(step / steps))
+
+    wait_for(options.start)
+    due = time.monotonic()
+    for _ in range(options.epochs):
+        for index, (batch, wanted) in enumerate(loader):
+            (functional.cross_entropy(model(batch), wanted) / ACCUMULATION).backward()
+            due = max(due + options.step_s, time.monotonic())
+            time.sleep(max(0.0, due - time.monotonic()))
+            if (index + 1) % ACCUMULATION == 0:
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+                optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+                last_step = time.time()
+    ended = time.time()
+
+    with torch.no_grad():
+        loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
+    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": last_step, "ended": ended}))
+
+
+if __name__ == "__main__":
+    main(parse())
