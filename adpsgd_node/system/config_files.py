@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import sys
+import time
 from collections.abc import Collection, Iterator
 
 from adpsgd_node.system.file_watch import WATCHED, patch
@@ -26,6 +28,7 @@ class ConfigFiles:
     def __init__(self) -> None:
         self.folder = ""
         """The working folder at the script's start, with a final slash. Hydra, for one, changes it later."""
+        self._started_at = math.inf
         self._read: dict[str, None] = {}
         self._kinds: dict[tuple[str, str], int] = {}
         self._written: set[str] = set()
@@ -34,6 +37,7 @@ class ConfigFiles:
         """Begin to note the files that this process opens. May be called again."""
         if not self.folder:
             self.folder = os.path.join(os.getcwd(), "")
+            self._started_at = time.time()
             WATCHED.listeners.append(self.note)
             patch(os)
 
@@ -66,9 +70,21 @@ class ConfigFiles:
             name = os.path.relpath(path, project or self.folder).replace("../", "")
             is_setting = project or (path.endswith(_SUFFIXES) and not path.startswith(_OF_THE_MACHINE))
             counts = real in given or (is_setting and "/." not in f"/{name}")  # hidden folders hold caches
-            if counts and real not in left_out and len(found) < MAX_CONFIG_FILES and _is_small_text(real):
+            if counts and real not in left_out and len(found) < MAX_CONFIG_FILES and self._may_be_config(real):
                 found.setdefault(name, path)
         return found
+
+    def _may_be_config(self, path: str) -> bool:
+        """Return whether a file is small, is text, and has not changed while the script was running.
+
+        The time of its last change also shows the writes of native code and of child processes, which `note` misses.
+        """
+        with contextlib.suppress(OSError):
+            is_output = self._started_at < os.path.getmtime(path) <= time.time()
+            if os.path.isfile(path) and os.path.getsize(path) <= MAX_CONFIG_BYTES and not is_output:
+                with open(path, "rb") as file:
+                    return b"\0" not in file.read(MAX_CONFIG_BYTES)
+        return False
 
     def _arguments(self) -> Iterator[tuple[str, str]]:
         """Yield the real and the absolute path that each argument of the script may stand for."""
@@ -76,14 +92,6 @@ class ConfigFiles:
             with contextlib.suppress(OSError, ValueError):
                 path = os.path.abspath(os.path.join(self.folder, str(word).rpartition("=")[2]))
                 yield os.path.realpath(path), path
-
-
-def _is_small_text(path: str) -> bool:
-    with contextlib.suppress(OSError):
-        if os.path.isfile(path) and os.path.getsize(path) <= MAX_CONFIG_BYTES:
-            with open(path, "rb") as file:
-                return b"\0" not in file.read(MAX_CONFIG_BYTES)
-    return False
 
 
 CONFIG_FILES = ConfigFiles()

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
+import time
 
 from adpsgd_node.system.config_files import MAX_CONFIG_BYTES, MAX_CONFIG_FILES, ConfigFiles
 
@@ -33,3 +36,21 @@ def test_many_small_files_of_data_do_not_displace_the_settings(tmp_path) -> None
     names = found(tmp_path, {f"job/{number % 4}/{number}.txt": b"1" for number in range(200)} | {"job/a.toml": b""})
     assert "a.toml" in names
     assert len(names) == MAX_CONFIG_FILES
+
+
+def test_a_file_that_another_process_writes_for_the_script_is_no_configuration(tmp_path) -> None:
+    (tmp_path / "settings.json").write_text("{}")
+    os.utime(tmp_path / "settings.json", (0, 0))
+    (tmp_path / "from_another_time_zone.json").write_text("{}")
+    os.utime(tmp_path / "from_another_time_zone.json", (time.time() + 3600,) * 2)
+    script = """
+import glob, subprocess
+from adpsgd_node.system.config_files import CONFIG_FILES
+CONFIG_FILES.watch()
+subprocess.run("sleep 0.05; date > started.txt", shell=True)  # the clock of files lags by some milliseconds
+for name in glob.glob("*"):
+    open(name).read()
+print(*sorted(CONFIG_FILES.found("train.py", [])))
+"""
+    shown = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert shown.stdout.split() == ["from_another_time_zone.json", "settings.json"]
