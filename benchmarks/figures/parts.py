@@ -144,18 +144,18 @@ def speed_up(result: Result) -> str:
 
 
 def many_divided(result: Result) -> str:
-    alone, rates = statistics.fmean(result["losses"]), result["other_rates"]
-    above, sooner = 100 * (result["loss"] / alone - 1), result["alone_s"] / result["seconds"]
+    def losses(runs: Iterable[Result]) -> str:
+        return ", ".join(f"{run['loss']:.3f}" for run in runs)
+
+    alone = statistics.fmean(run["loss"] for run in result["seeds"])
     rows = [
-        ["one, three seeds", ", ".join(f"{loss:.3f}" for loss in result["losses"]), f"{result['alone_s']:.0f}"],
-        [f"one, at the rates {', '.join(rates)}", ", ".join(f"{loss:.3f}" for loss in rates.values()), ""],
-        [
-            f"{result['nodes']} nodes",
-            f"{result['loss']:.3f} ({above:+.1f} %)",
-            f"{result['seconds']:.0f} ({sooner:.1f})",
-        ],
+        [f"one, at the rate {result['rate']:g}, three seeds", losses(result["seeds"]), ""],
+        [f"one, at the rates {', '.join(result['rates'])}", losses(result["rates"].values()), ""],
     ]
-    return markdown([f"machines, at the rate {result['rate']:g}", "held-out loss", "seconds (speed-up)"], rows)
+    for count, run in result["nodes"].items():
+        seconds = f"{run['time'] * run['alone_s']:.0f} of {run['alone_s']:.0f}"
+        rows.append([f"{count} nodes", _beside(run["loss"], alone, 1 / run["time"]), seconds])
+    return markdown(["machines", "held-out loss (speed-up)", "seconds, of one machine's"], rows)
 
 
 def scaling(result: Result) -> str:
@@ -434,7 +434,9 @@ PARTS = {
         'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"',
         speed_up,
     ),
-    "many-divided": Part("32 nodes", 'make -s speed-up DO="many"', 'DO="many --small --nodes 2"', many_divided),
+    "many-divided": Part(
+        "Up to 32 nodes", 'make -s speed-up DO="many"', 'DO="many --small --nodes 2"', many_divided, plots.loss_curves
+    ),
     "scaling": Part(
         "Up to 128 replicas",
         "PYTHONPATH=benchmarks python -m rates scaling",

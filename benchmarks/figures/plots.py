@@ -24,3 +24,20 @@ def scaling(result: dict[str, Any], file: Path) -> None:
     figure.axes[0].set_ylabel("speed-up in steps")
     figure.axes[0].legend()
     figure.savefig(file, dpi=100)
+
+
+def loss_curves(result: dict[str, Any], file: Path) -> None:
+    """Plot the held-out loss over time on one, two and four machines. A dot marks each finished model."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7, 3), layout="constrained")
+    panel = figure.subplots()
+    runs = {"one machine": result["seeds"][0]} | {f"{n} machines": result["nodes"].get(n) for n in ("2", "4")}
+    for label, run in runs.items():
+        if run:
+            times, losses = zip(*run["curve"], strict=True)
+            panel.plot([100 * time for time in times], losses, "o-", markevery=[-1], label=label)
+    panel.axhline(result["seeds"][0]["loss"], color="gray", linestyle=":")
+    panel.set(xlabel="time, in % of one machine's", ylabel="held-out loss", xlim=0)
+    panel.legend()
+    figure.savefig(file, dpi=100)

@@ -7,7 +7,7 @@
     make speed-up DO=recipes                          # recipes with gradient accumulation; one of them needs trl
     make speed-up DO=table                            # tiny models, whose steps sleep
     make speed-up DO=links                            # the same over slow links
-    make speed-up DO=many                             # 32 nodes, whose micro-batches sleep; takes 14 GB of memory
+    make speed-up DO=many                             # accumulation on up to 32 nodes; takes 14 GB of memory
     make speed-up DO=pretrained                       # pretrained models, whose steps compute
     make speed-up DO="pretrained --cells resnet-4"    # measure only these cells; without names, only print the table
     PYTHONPATH=benchmarks python -m speed_up rates    # one machine's loss at half and twice each task's rate
@@ -77,7 +77,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--rows", nargs="+", choices=ROWS | SLOW_ROWS, default=list(ROWS | SLOW_ROWS))
     parser.add_argument("--cells", nargs="*", choices=CELLS, default=list(CELLS), help="of the pretrained models")
     parser.add_argument("--recipes", nargs="*", choices=recipes_table.CELLS, default=recipes_table.CELLS)
-    parser.add_argument("--nodes", type=int, default=32, help="of the verb `many`")
+    parser.add_argument(
+        "--nodes", type=int, nargs="*", choices=many.NODES, default=many.NODES, help="of the verb `many`"
+    )
     parser.add_argument("--small", action="store_true", help="train only briefly; not for `table` and `links`")
     group, kinds = parser.add_argument_group("scripts that compute"), [kind.value for kind in Kind]
     group.add_argument("--scripts", nargs="+", choices=RECIPES, default=list(RECIPES))
@@ -95,7 +97,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         failed = measure_recipes(options)
     elif options.verb == "many":
         folder = options.folder or machine.ROOT / f"build/speed-up/many{'-small' * options.small}"
-        found, failed = many.measure(folder.absolute(), options.nodes, small=options.small), []
+        store = many.Table(folder.absolute(), options.small)
+        failed, found = store.measure(options.nodes), store.results()
         print(many_divided(found), json.dumps(found), sep="\n")
     elif options.verb in {None, "pretrained"}:
         table = Table((options.folder or machine.ROOT / "build/speed-up/pretrained").absolute(), options.small)

@@ -21,7 +21,7 @@ ACCUMULATION = 32
 
 
 def main(options: argparse.Namespace) -> None:
-    """Train, and write the held-out loss and the times of the last step and the end into this folder."""
+    """Train. Write each step's model, the final held-out loss, and the times of the last step and the end."""
     torch.set_num_threads(1)
     torch.manual_seed(options.seed)
     inputs, labels, test_inputs, test_labels = torch.load(options.data)
@@ -45,6 +45,7 @@ def main(options: argparse.Namespace) -> None:
                 optimizer.zero_grad()
                 scheduler.step()
                 last_step = time.time()
+                torch.save(model.state_dict(), f"step-{last_step:.3f}.pt")
     ended = time.time()
 
     with torch.no_grad():
