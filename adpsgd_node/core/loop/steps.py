@@ -290,6 +290,8 @@ class ExtraSamples:
     def __init__(self, steps: Steps) -> None:
         self._steps = steps
         self._pass: Pass | None = None
+        self._declared = 0
+        """The extra samples of all steps so far."""
 
     def of_step(self, samples: int, weight: float, progress: int) -> int:
         """Return how many of the samples of a step are extra.
@@ -308,7 +310,7 @@ class ExtraSamples:
         if this is not None and shape is not None and not shape.endless and not this.form.whole:
             alone = this.epoch * shape.size + min(shape.size, this.counted * shape.batch)
         extra = max(0, min(int(steps.owed), progress + samples - max(alone, steps.least), samples))
-        steps.owed -= extra
+        steps.owed, self._declared = steps.owed - extra, self._declared + extra
         return extra
 
     def unearned(self, run: Run, nodes: int) -> int:
@@ -317,6 +319,13 @@ class ExtraSamples:
         That matters in a short run without a loader, where a sample is a whole step. Counters and schedules do not go
         back, so each moment in which the progress is too high would cost the run some steps for good.
         """
-        owed = nodes * int(self._steps.owed) + int(OWED_FRACTION * (nodes - 1))
+        steps, own = self._steps, int(self._steps.owed)
+        owed = nodes * own
+        if own and steps.divisor > 1:
+            # Small steps take long to pay off a whole one. Only the node that was first may still owe for that, which
+            # shows in the extra samples that the others have declared.
+            due = (self._declared + own) * (run.progress + run.extra) // max(1, steps.samples)
+            owed = min(owed, max(own + (nodes - 1) * int(own / steps.divisor), due - run.extra))
+        owed += int(OWED_FRACTION * (nodes - 1))
         # What is still owed at the end is never trained, and a schedule must reach its end all the same.
         return max(0, min(owed, run.progress, (run.target - run.progress) // 2 if run.target else owed))

@@ -114,6 +114,17 @@ def test_counters_of_nodes_in_lockstep_do_not_run_ahead_of_what_was_learned():
         assert counter <= learned + 1
 
 
+@pytest.mark.parametrize(("declared_by_others", "unearned"), [(31 * 31, 31 + 23), (0, 32 * 31 + 23)])
+def test_the_schedule_of_the_first_node_does_not_wait_for_what_the_others_have_declared(declared_by_others, unearned):
+    steps = Steps(Passes(Ledger(use=len, put_back=len, release=list, count=abs)), 32)
+    extras = ExtraSamples(steps)
+    assert extras.of_step(step(steps, 8), 1 / 32, 0) == 0  # it has heard of no other node's step
+    steps.divide(1, 32)
+
+    run = Run(progress=32 * 32 - declared_by_others, extra=declared_by_others)
+    assert extras.unearned(run, 32) == unearned
+
+
 @pytest.mark.parametrize(("length", "gain", "made_up"), [(150, 1.0, 4), (150, 3.0, 0), (10_000, 1.0, 0), (0, 1.0, 0)])
 def test_a_node_makes_up_for_its_no_op_steps_only_in_a_short_run_without_gain(length, gain, made_up):
     view = new_view()
