@@ -19,8 +19,9 @@ from adpsgd_node.core.exchange.interval import Situation, best_interval, speed_a
 from adpsgd_node.core.gain import Estimates
 from adpsgd_node.core.instability import MAX_GAIN, Ceiling
 
-MAX_DIVISOR = 32
-"""Largest divisor; no larger one was tried."""
+MAX_DIVISOR = 16
+"""Largest divisor. With 32, fine-tuning with AdamW on 32 nodes ended 2 % above one machine, and extra samples removed
+only half of that (`benchmarks/speed_up/many.py`)."""
 WORTH_A_CHANGE = 1.04
 """A part replaces the present one, or a larger one, only if the run advances so many times as fast with it."""
 ACCUMULATED_SIMILARITY = 0.5

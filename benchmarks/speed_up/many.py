@@ -20,7 +20,7 @@ from speed_up.trial import Trial
 TASK = Task("accumulating", "", 9600, 1, 1, 3e-3, pretrained=PRETRAINING, script="accumulating.py")
 SMALL_TASK = replace(TASK, batches=960, pretrained=replace(PRETRAINING, batches=64))
 NODES = (2, 4, 32)
-SLEEP_S_PER_NODE = 0.02
+SLEEP_S_PER_NODE = 0.0125
 """A micro-batch lasts this long for each node, so any number of nodes leaves a part of two cores idle."""
 OTHER_RATES = (0.5, 2, 4)
 """Multiples of the script's rate at which one machine trains, too, to show how near the best one that rate is."""
