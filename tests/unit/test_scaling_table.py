@@ -1,0 +1,47 @@
+"""The searches that tune all-reduce for the table of up to 128 replicas, and the copy of README's script."""
+
+import importlib
+import math
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def benchmark_module(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    yield importlib.import_module
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("rates", "speed_up", "machine")]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize("guess", [0.25, 4, 256])
+def test_the_best_rate_is_found_from_either_side_and_from_rates_that_diverge(benchmark_module, guess):
+    def losses_at(rates):
+        return [math.inf if rate > 32 else 1 + math.log2(rate / 4) ** 2 for rate in rates]
+
+    assert benchmark_module("rates.scaling").best_rate(losses_at, guess) == (4, 1)
+
+
+@pytest.mark.parametrize(
+    ("first", "needed", "found"), [(100, 333, 333), (900, 333, 333), (500, 9, 50), (60, 1e4, 1000)]
+)
+def test_the_fewest_steps_are_interpolated_within_their_limits(benchmark_module, first, needed, found):
+    def loss_after(steps):
+        return 2 - math.log(steps / needed) / 10
+
+    search = benchmark_module("rates.scaling").fewest_steps
+    assert search(loss_after, (first, loss_after(first)), 2, range(50, 1001)) == pytest.approx(found)
+
+
+def test_the_measured_copy_of_readmes_script_differs_only_in_its_seed(benchmark_module, tmp_path):
+    script = (ROOT / "README.md").read_text().partition("```python\n")[2].partition("```")[0]
+    copy = benchmark_module("speed_up.computing.readme").written(tmp_path, 2, 160_000).read_text()
+
+    missing = [line for line in script.splitlines() if line not in copy.replace("160000", "160_000").splitlines()]
+    assert missing == ["torch.manual_seed(0)"]
+    assert "torch.manual_seed(2)" in copy
+    compile(copy, "train.py", "exec")
