@@ -102,3 +102,7 @@ def test_the_estimate_before_a_run_allows_for_the_link():
 
 def test_an_estimate_for_many_machines_does_not_stop_at_the_first_ceiling():
     assert expected(16, 16, 1.0, 0.0).speed_up > 10
+
+
+def test_a_step_has_at_most_sixteen_parts():
+    assert min(Offer(whole=32, part=32, any_part=True).parts()) == 2

@@ -64,7 +64,7 @@ def test_a_restart_with_another_part_moves_the_weights_as_far(tmp_path, first, t
     assert moved == pytest.approx(train(torch.optim.Adam, first + then, clips=clips)[0], rel=0.01)
 
 
-@pytest.mark.parametrize(("stated", "size"), [(None, 1), ("4.0", 4), ("1e9", 32), ("nan", 1), ("-1", 1), ("x", 1)])
+@pytest.mark.parametrize(("stated", "size"), [(None, 1), ("4.0", 4), ("1e9", 16), ("nan", 1), ("-1", 1), ("x", 1)])
 def test_a_late_node_takes_the_size_of_the_moments_with_them(tmp_path, stated, size):
     weights = torch.zeros(4, requires_grad=True)
     weights.grad, optimizer = torch.ones(4), torch.optim.Adam([weights])
