@@ -6,6 +6,7 @@ docs/reference/performance.md or benchmarks/README.md.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import statistics
@@ -45,10 +46,12 @@ def percent(fraction: float, digits: int = 0) -> str:
     return f"{100 * fraction:.{digits}f} %"
 
 
-def computing(result: Result) -> str:
+def computing(result: Result, *, details: bool = True) -> str:
     """Format a column for each script. A figure is over the seeds for which its cells have a result.
 
     Losses are means. All other figures are medians, as a single run may be disturbed.
+
+    details: also show the rows that explain a speed-up, and DDP's settings. The manual leaves these out.
     """
 
     def row(title: str, form: str, figure: Callable[..., float | None], *kinds: str) -> list[str]:
@@ -110,6 +113,10 @@ def computing(result: Result) -> str:
         row("its rate, over one machine's", "{:.2f}", lambda a: a["rate_percent"] / 100, "ddp"),
         row("its epochs, over one machine's", "{:.2f}", lambda a: a["epochs_percent"] / 100, "ddp"),
     ]
+    if not details:
+        ours = of_nodes("two nodes", "nodes")
+        others = [*loss_and_speed_up("the other installation", "other"), *loss_and_speed_up("DDP", "ddp")]
+        rows = [*rows[:3], *ours[:3], *ours[-2:], *others]
     return markdown(["", *result["scripts"]], [cells for cells in rows if any(cells[1:])])
 
 
@@ -191,6 +198,24 @@ def slow_speed_up(result: Result) -> str:
         lines += [["", title, *cells(row, one)] for title, row in several]
     columns = ["loss (speed-up)", "the end, in exchanges", "speed-up with the end", "% of chunks: int4 / missed / bf16"]
     return markdown(["task", "machines", *columns], lines)
+
+
+def slow_summary(result: Result) -> str:
+    """Format the figures of `slow_speed_up` that a user decides by, with a column for each task."""
+
+    def cells(rows: Result) -> list[str]:
+        one, *several = rows.values()
+        return [
+            f"loss {one['loss']:.4g} in {one['seconds']:.0f} s",
+            *(
+                f"{100 * (row['loss'] / one['loss'] - 1):+.1f} % "
+                f"({one['last_step_s'] / row['last_step_s']:.2f}; {one['seconds'] / row['seconds']:.2f})"
+                for row in several
+            ),
+        ]
+
+    tasks = result["tasks"]
+    return markdown(["machines", *tasks], zip(next(iter(tasks.values())), *map(cells, tasks.values()), strict=True))
 
 
 def pretrained(result: Result) -> str:
@@ -296,6 +321,19 @@ def time_to_loss(result: Result) -> str:
         f"{markdown(head, rows)}\n\nThe loss to reach, by seed: {losses} nats a byte. Busy processors delayed the "
         f"sleeping steps by {percent(late, 1)} at most."
     )
+
+
+def race_summary(result: Result) -> str:
+    """Format the times and bytes of `time_to_loss`, with a column for each system, as means over the seeds."""
+    scenarios: dict[str, dict[str, str]] = {}
+    for row in result["rows"]:
+        seconds, sent = (statistics.fmean(seed[key] for seed in row["seeds"]) for key in ("seconds", "sent_bytes"))
+        bound, gigabytes = max(seed["bound"] for seed in row["seeds"]), round(sent / 1e9, 2)
+        cell = f"{bound}{seconds:.0f} ({gigabytes:.2f})" if gigabytes else f"{bound}{seconds:.0f}"
+        scenarios.setdefault(row["scenario"], {})[row["system"]] = cell
+    systems = list(dict.fromkeys(row["system"] for row in result["rows"]))
+    rows = ([title, *(cells.get(system, "") for system in systems)] for title, cells in scenarios.items())
+    return markdown(["machines", *systems], rows)
 
 
 def fine_tuning(result: Result) -> str:
@@ -420,7 +458,7 @@ PARTS = {
         "Steps that compute",
         'make -s speed-up DO="computing"',
         'DO="computing --small --scripts line --repeats 1"',
-        computing,
+        functools.partial(computing, details=False),
     ),
     "recipes": Part(
         "Recipes with large steps",
@@ -448,7 +486,7 @@ PARTS = {
         "Slow links",
         'make -s speed-up DO="links"',
         'DO="links --tasks language --rows 2-50 --step-s 0.02"',
-        slow_speed_up,
+        slow_summary,
     ),
     "pretrained": Part(
         "Pretrained models", 'make -s speed-up DO="pretrained"', 'DO="pretrained --small --cells resnet-2"', pretrained
@@ -465,7 +503,7 @@ PARTS = {
         "Time to a loss",
         'make -s time-to-loss DO="--seeds 0"',
         'DO="--small --seeds 0 --runs 1"',
-        time_to_loss,
+        race_summary,
     ),
     "codecs": Part(
         "Accuracy with fewer bytes",

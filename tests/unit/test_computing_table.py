@@ -109,3 +109,13 @@ def test_the_figures_of_nodes_are_read_from_their_terminals(code: SimpleNamespac
 
 def test_the_script_knows_nothing_of_nodes() -> None:
     assert "adpsgd" not in (BENCHMARKS / "speed_up/computing/script.py").read_text()
+
+
+def test_the_manual_gets_the_table_without_its_details(bench: Bench, code: SimpleNamespace) -> None:
+    bench.measure("plain", "pair", "nodes")
+    assert code.parts.PARTS["computing"].table(bench.table.results()).splitlines()[5:] == [
+        "| two nodes: loss beside one machine's | +0.5 % |",
+        "| **two nodes: speed-up** | **1.50** |",
+        "| speed-up in steps | 1.50 |",
+        "| bytes sent for each parameter and step | 0.30 |",
+    ]

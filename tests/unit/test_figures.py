@@ -198,3 +198,28 @@ def test_only_changes_beyond_documents_change_the_commit(figures, tmp_path, monk
     assert figures.machine.commit() == f"{first}+"
     commit()
     assert figures.machine.commit() not in (first, f"{first}+")
+
+
+def test_the_table_of_slow_links_has_both_speed_ups(figures: ModuleType) -> None:
+    rows = {
+        "one": {"loss": 2.0, "seconds": 100, "last_step_s": 100},
+        "two": {"loss": 1.98, "seconds": 80, "last_step_s": 50},
+    }
+    assert figures.PARTS["links"].table({"tasks": {"a task": rows}}).splitlines()[2:] == [
+        "| one | loss 2 in 100 s |",
+        "| two | -1.0 % (2.00; 1.25) |",
+    ]
+
+
+def test_the_table_of_the_race_marks_a_stopped_run_and_leaves_a_missing_one_empty(figures: ModuleType) -> None:
+    def row(scenario, system, *seconds, sent=0, bound=""):
+        seeds = [{"seconds": one, "sent_bytes": sent, "bound": bound} for one in seconds]
+        return {"scenario": scenario, "system": system, "seeds": seeds}
+
+    rows = [row("fast", "ours", 10, 20, sent=2e9), row("fast", "one", 40, sent=840), row("slow", "ours", 80, bound=">")]
+    assert figures.PARTS["time-to-loss"].table({"rows": rows}).splitlines() == [
+        "| machines | ours | one |",
+        "|---|---|---|",
+        "| fast | 15 (2.00) | 40 |",
+        "| slow | >80 |  |",
+    ]
