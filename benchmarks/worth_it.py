@@ -3,7 +3,10 @@
     python benchmarks/worth_it.py                     # the tables of that page, and of docs/internals/estimates.md
     python benchmarks/worth_it.py --millions 40 --step-s 8 --steps 5000 --machines 2 --mbps 50
 
-All machines are equal, have the same link in both directions, and have free processors for their exchanges.
+All machines are equal, have the same link in both directions, and have free processors for their exchanges. A node
+answers as many exchanges as it starts, so each has half of the link. Exchanges have 8 bits a value on a local network,
+and usually 4 elsewhere. The final averaging has one exchange in fp32 for each stage of a butterfly, with the whole
+link; where training needs 4 bits, two exchanges with 8 bits replace it.
 """
 
 from __future__ import annotations
