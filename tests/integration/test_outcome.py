@@ -20,7 +20,7 @@ while not os.path.exists(sys.argv[1]):
         optimizer.step()
         optimizer.param_groups[0]["lr"] = float(os.environ["RATE"])
         torch.save(model.state_dict(), "last.pt")
-        time.sleep(0.04)
+        time.sleep(0.04)  # computing, emulated
 """
 
 

@@ -35,7 +35,7 @@ class Model(nn.Module):
 
 def all_are_there():
     while not os.path.exists("../all-have-joined"):
-        time.sleep(0.01)
+        time.sleep(0.01)  # between two looks
 
 torch.manual_seed(0)
 torch.set_num_threads(1)
