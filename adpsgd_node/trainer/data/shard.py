@@ -64,7 +64,7 @@ class Shard(IterableDataset[Any]):
         self._place.update()
         worker, cursor = get_worker_info(), self._cursor
         number = 0 if worker is None else worker.id
-        samples_trained = 0 if cursor.has_begun(number) else self._place.get().samples
+        samples_trained = cursor.samples_to_skip(self._place.get().samples)
         if samples_trained:
             cursor.go_to_pass(number, 0)
         until = time.monotonic() + MAX_SKIP_S  # later, rows that the run has trained are not skipped any more

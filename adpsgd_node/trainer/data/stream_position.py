@@ -184,6 +184,8 @@ class Cursor:
     def __init__(self, earlier: Cursor | None = None) -> None:
         self._tensor = _shared(np.zeros((MAX_WORKERS, _PARTS + 1), np.int64) if earlier is None else earlier._entries)
         self._heads = int(self._entries[:, _HEAD].sum())
+        self._decided = _shared(np.array([-1, 0], np.int64))
+        """The base seed of the workers that started last, and the samples that they skip."""
 
     @property
     def _entries(self) -> Any:
@@ -212,9 +214,23 @@ class Cursor:
         before, self._heads = self._heads, int(self._entries[:, _HEAD].sum())
         return before != self._heads
 
-    def has_begun(self, worker: int) -> bool:
-        """Return whether a worker has skipped the rows on which the run had trained when this node joined."""
-        return bool(self._entries[worker % MAX_WORKERS, _BEGUN])
+    def samples_to_skip(self, trained: int) -> int:
+        """Return the samples that the calling reader skips as it begins a pass; 0 if it has read on after a step.
+
+        trained: the samples on which the run has trained. That number grows while a loader's workers start, even by
+            this node's own steps. So the first worker decides for all, as a later one would leave out further rows.
+        """
+        worker = get_worker_info()
+        if self._entries[0 if worker is None else worker.id % MAX_WORKERS, _BEGUN]:
+            return 0
+        if worker is None:
+            return trained
+        # torch draws a base seed for the workers that it starts together, and adds each worker's id.
+        decided, base_seed = self._decided.numpy(), worker.seed - worker.id
+        if decided[0] != base_seed:
+            decided[1] = trained  # first, as another worker reads it once the seed is there
+            decided[0] = base_seed
+        return int(decided[1])
 
     def skip_nothing(self) -> None:
         """Note that the stream is at the right position by itself."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import pickle
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -164,6 +165,35 @@ def test_a_late_joiner_passes_over_what_the_run_has_had(kind: str, workers: int)
 
 def test_a_run_in_a_later_pass_is_joined_in_that_pass() -> None:
     assert list(Run(samples=3 * ROWS + 200).shard("a", Plain())) == list(range(200, ROWS, 2))
+
+
+@pytest.mark.parametrize("trained", [0, 40])
+@pytest.mark.parametrize("peeks", [False, True])
+@pytest.mark.parametrize("stream", [Plain, Documented])
+def test_a_worker_that_starts_after_the_first_step_skips_as_much_as_the_others(stream, peeks, trained) -> None:
+    run, may_start = Run(), multiprocessing.get_context("fork").Event()
+    place = run.live("a")
+
+    def start(worker: int) -> None:
+        assert worker == 0 or may_start.wait(60)
+
+    options = {"batch_size": None, "num_workers": 2, "worker_init_fn": start, "multiprocessing_context": "fork"}
+    loader = DataLoader(Shard(stream(), place), **options)
+    may_start.set()
+    if peeks:  # an earlier pass without a step, after which the run has gone on
+        next(iter(loader))
+    run.samples = trained
+    place.update()
+    expected = rows(run.shard("a", stream()), 2)
+
+    may_start.clear()
+    batches = iter(loader)
+    first = next(batches)
+    run.samples += 20
+    place.update(stepped=True)
+    may_start.set()
+    assert len(expected) == (ROWS - trained) // 2
+    assert [first, *batches] == expected
 
 
 @pytest.mark.parametrize("workers", [0, 2])
