@@ -24,12 +24,16 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
+import safetensors.torch
+import torch
+
 import adpsgd_node.config as config_module
 import adpsgd_node.daemon.app as app_module
 import adpsgd_node.trainer.attach as attach_module
 from adpsgd_node.daemon.lifecycle import script_runner
 from adpsgd_node.ids import Address
-from adpsgd_node.system import linux
+from adpsgd_node.system import file_watch, linux
+from adpsgd_node.trainer.memory import script_memory
 from lifecycle.clock import DescriptorClockLoop
 from lifecycle.strand import StrandPoll, strand_here
 from support.memory_net.fault import LinkFault
@@ -106,6 +110,9 @@ class Machine:
             # What a script leaves to the next `join` of its process would reach another node's script here.
             patch.object(attach_module.DaemonLink, "keep", lambda _: None),
             patch.object(attach_module.DaemonLink, "reuse", lambda: None),  # what a node of another test has left
+            # A script may guard its files until its process ends. Here, that must not reach into later tests.
+            patch.object(file_watch.WATCHED, "files", None),
+            patch.object(script_memory, "atexit", SimpleNamespace(register=lambda _: None, unregister=lambda _: None)),
         ]
         logger = logging.getLogger("adpsgd_node")
         handler = _ToLog(self)
@@ -116,7 +123,8 @@ class Machine:
         try:
             for each in replaced:
                 each.start()
-            yield
+            with file_watch.patch(os, torch.serialization, safetensors.torch):
+                yield
         finally:
             for each in reversed(replaced):
                 each.stop()
