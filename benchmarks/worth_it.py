@@ -15,8 +15,8 @@ import argparse
 import math
 from dataclasses import dataclass
 
-from adpsgd_node.core.agreement import stage_count
 from adpsgd_node.core.division import ACCUMULATED_SIMILARITY, expected
+from adpsgd_node.core.ending.agreement import stage_count
 from adpsgd_node.core.exchange.encoding import (
     CODINGS,
     EIGHTH,

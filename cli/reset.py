@@ -16,8 +16,8 @@ from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
 from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.mismatch import OTHER_RUN_PREFIX
-from adpsgd_node.core.run_state import RunState
+from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
+from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.errors import AdpsgdError, HandshakeError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash, valid_name

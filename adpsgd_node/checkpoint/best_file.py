@@ -11,7 +11,7 @@ import numpy as np
 from adpsgd_node.checkpoint.frozen_file import WholeTensor
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, item_bytes, read_header, read_metadata
-from adpsgd_node.core.best import MAX_KEY, Best
+from adpsgd_node.core.run.best import MAX_KEY, Best
 from adpsgd_node.core.tensor import QUANT_STATE
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import valid_name

@@ -16,7 +16,7 @@ from pathlib import Path
 from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.checkpoint.run_file import MAX_PATH
-from adpsgd_node.core.project_code import DIGEST_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_NAME_LENGTH, ProjectCode
+from adpsgd_node.core.joining.project_code import DIGEST_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_NAME_LENGTH, ProjectCode
 from adpsgd_node.system.file_sync import write_atomically
 
 EXPERIMENT_FILE = "experiment.json"

@@ -13,7 +13,7 @@ from dataclasses import replace
 from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.checkpoint.manifest import MAX_HINTS, Manifest
 from adpsgd_node.core.assignment.ranges import Ranges
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import MAX_BOOT, NodeId, valid_name

@@ -13,8 +13,8 @@ from adpsgd_node.checkpoint.manifest import MODEL_FILE, Manifest
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, encode_header, float_tensors, read_header
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, written_path
-from adpsgd_node.core.adoption import RunProgress
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.errors import CheckpointError, TrainerError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash, valid_name
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES

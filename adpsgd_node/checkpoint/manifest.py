@@ -17,8 +17,8 @@ from dataclasses import astuple, dataclass, replace
 from typing import TypeVar
 
 from adpsgd_node.checkpoint.json_fields import JsonFields
-from adpsgd_node.core.adoption import RunProgress
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.wire.limits import MAX_ADDRESS_LENGTH, MAX_COUNT, SCHEMA_BYTES

@@ -14,7 +14,7 @@ from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
-from adpsgd_node.core.run_state import RunState
+from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.aside_file import put_all_back
 from adpsgd_node.system.file_sync import sync_folder

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Phase
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES, ProgressCounter, ProgressEntry
 from adpsgd_node.ids import NodeId
 
 AWAY_S = 3.0

@@ -42,7 +42,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.instability import MAX_GAIN, SAFE_GAIN, Ceiling, Oscillation, Stride, Trust, adaptation
-from adpsgd_node.core.progress import ProgressEntry, Speeds
+from adpsgd_node.core.run.progress import ProgressEntry, Speeds
 from adpsgd_node.ids import NodeId
 
 ABOVE_SAFE = 0.8

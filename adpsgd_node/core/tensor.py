@@ -2,7 +2,7 @@
 
 All nodes must agree on the `TensorSpec` of each tensor that they exchange. Frozen and constant tensors (frozen
 parameters and integer buffers) are not exchanged, so nodes compare them by digests (`FrozenDigests`), and by samples
-where they have different precisions (`core.precision`).
+where they have different precisions (`core.joining.precision`).
 """
 
 from __future__ import annotations

@@ -18,16 +18,16 @@ from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_s
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, encode_run
 from adpsgd_node.checkpoint.stored_model import written_path
-from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.exchange.frame import DeclineReason, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain import Gain, Mode
+from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.membership.event import Advanced, PhaseChanged
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
-from adpsgd_node.core.progress import ProgressCounter
-from adpsgd_node.core.run_state import AskedTarget, Run
+from adpsgd_node.core.run.progress import ProgressCounter
+from adpsgd_node.core.run.run_state import AskedTarget, Run
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.config.settings import NodeConfig

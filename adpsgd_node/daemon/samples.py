@@ -47,8 +47,8 @@ from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
 from adpsgd_node.core.assignment.same_batches import are_same
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
-from adpsgd_node.core.progress import OwnCount, Totals
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import OwnCount, Totals
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks

@@ -8,15 +8,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.exchange.frame import ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
+from adpsgd_node.core.joining.adoption import STARTING
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import RefusalReason
-from adpsgd_node.core.progress import ProgressEntry
 from adpsgd_node.core.relay import call_address, lacks_callable_holders
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.topology import Topology, topology_named
 from adpsgd_node.daemon.algorithms import algorithm
 from adpsgd_node.daemon.algorithms.choice import algorithm_of

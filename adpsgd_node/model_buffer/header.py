@@ -25,9 +25,9 @@ import numpy.typing as npt
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigests
 from adpsgd_node.core.gain_limit import RuledOut
-from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
 from adpsgd_node.core.reference import StepSize
-from adpsgd_node.core.run_state import Plateau
+from adpsgd_node.core.run.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
 

@@ -15,7 +15,7 @@ import contextlib
 import ssl
 from typing import cast
 
-from adpsgd_node.core.mismatch import too_long
+from adpsgd_node.core.joining.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.context import client_context, server_context
 from adpsgd_node.net.credentials import Credentials

@@ -23,8 +23,8 @@ from prometheus_client import (
 
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.telemetry.node_state import NodeStateGauges
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

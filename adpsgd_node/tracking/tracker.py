@@ -14,7 +14,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Protocol
 
-from adpsgd_node.core.logged_values import Logged
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.errors import ConfigError
 
 OWN_EVERY_S = 10.0

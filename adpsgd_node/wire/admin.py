@@ -10,10 +10,10 @@ from dataclasses import dataclass, replace
 from typing import Annotated
 
 from adpsgd_node.core.encounters import MAX_ENCOUNTERS, Encounter
-from adpsgd_node.core.logged_values import MAX_LOGGED, Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState
-from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
+from adpsgd_node.core.run.logged_values import MAX_LOGGED, Logged
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check, limits

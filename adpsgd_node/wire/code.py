@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from adpsgd_node.core.project_code import (
+from adpsgd_node.core.joining.project_code import (
     DIGEST_BYTES,
     MAX_ARGUMENTS,
     MAX_FILES,

@@ -164,7 +164,7 @@ class Compared:
     sketch: Annotated[Vector, Rule(_values_of, _bytes_of)] = field(default_factory=lambda: np.empty(0, np.float32))
     """Empty: this model cannot be compared."""
     stage: Annotated[int, COUNT] = 0
-    """`core.agreement.Sweeps.stage` of the responder."""
+    """`core.ending.agreement.Sweeps.stage` of the responder."""
 
 
 encode_compare, decode_compare = coder(pb.CompareRequest, form(Compare), MAX_COMPARE_BYTES)

@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from typing import Annotated, Any
 
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
-from adpsgd_node.core.best import MAX_BEST, Best, Choice, best_of
 from adpsgd_node.core.membership.config import (
     MAX_MEMBERS,
     MAX_PROGRESS_PER_PACKET,
@@ -39,9 +38,18 @@ from adpsgd_node.core.membership.packet import (
     PingRequest,
     Refusal,
 )
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
 from adpsgd_node.core.rate_history import REPORTED_SPANS, RateSpan
-from adpsgd_node.core.run_state import NOTHING_KNOWN, Finish, LostProgress, NewestCheckpoint, Plateau, RunState, Target
+from adpsgd_node.core.run.best import MAX_BEST, Best, Choice, best_of
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.run.run_state import (
+    NOTHING_KNOWN,
+    Finish,
+    LostProgress,
+    NewestCheckpoint,
+    Plateau,
+    RunState,
+    Target,
+)
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId

@@ -22,7 +22,7 @@ from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal
-from adpsgd_node.core.run_state import NOTHING_KNOWN, RunState
+from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.core.tensor import DIGEST_BYTES, MAX_SAMPLE_BYTES, SampleKind, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash

@@ -20,7 +20,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
-from adpsgd_node.core.project_code import MAX_FILES
+from adpsgd_node.core.joining.project_code import MAX_FILES
 from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_cli.doctor.seed import SeedNode
-from adpsgd_node.core.project_code import MAIN_PACKAGES, MAX_FILES, CodeDifference, ProjectCode, public_version
+from adpsgd_node.core.joining.project_code import MAIN_PACKAGES, MAX_FILES, CodeDifference, ProjectCode, public_version
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.code_exchange import CALL_TIMEOUT_S
 from adpsgd_node.daemon.script.identity import script_arguments

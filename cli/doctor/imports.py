@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_node.core.project_code import MAX_FILES
+from adpsgd_node.core.joining.project_code import MAX_FILES
 from adpsgd_node.daemon.script.identity import find_module, project_script
 from adpsgd_node.system.source_files import MAX_SOURCE_BYTES, is_installed, read_source
 from adpsgd_node.text import join_names

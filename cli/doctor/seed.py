@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
-from adpsgd_node.core.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.membership_io import summarize_error

@@ -18,9 +18,9 @@ from adpsgd_node.checkpoint.extra_files import decode_specs
 from adpsgd_node.checkpoint.manifest import StoredFile, decode_extra_files, decode_manifest, encode_extra_files
 from adpsgd_node.checkpoint.model_file import decode_header
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
-from adpsgd_node.core.project_code import ProjectCode
-from adpsgd_node.core.run_state import Finish, RunState
-from adpsgd_node.core.run_state import Target as RunTarget
+from adpsgd_node.core.joining.project_code import ProjectCode
+from adpsgd_node.core.run.run_state import Finish, RunState
+from adpsgd_node.core.run.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys

@@ -18,7 +18,7 @@ from oracle.spelling import SCRIPT
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.assignment import AssignmentConfig
-from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.run.progress import Totals
 from support.node_process import NodeProcess, Nodes
 from support.release_0_3 import LEAN
 

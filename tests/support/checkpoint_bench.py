@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, Manifest, decode_manifest
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.runtime.task import Watch
 from adpsgd_node.daemon.training import TrainerView

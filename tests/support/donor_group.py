@@ -14,7 +14,7 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.relay import call_address
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel

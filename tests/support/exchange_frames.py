@@ -21,7 +21,7 @@ from adpsgd_node.core.exchange.frame import (
     Reconciled,
     ReconcileOutcome,
 )
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.ids import MAX_BOOT, MAX_NAME_LENGTH, NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits
 

@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from adpsgd_node.core.exchange.encoding import EXACT
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.relay import call_address
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.export.export import Export, ExportContext

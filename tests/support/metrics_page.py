@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import OffenceKind
-from adpsgd_node.core.logged_values import Logged
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.telemetry.metrics import FetchOutcome, Metrics, PacketFault
 from adpsgd_node.telemetry.node_state import Problem
 

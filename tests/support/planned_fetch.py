@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from adpsgd_node.core.fetch import (
+from adpsgd_node.core.joining.fetch import (
     AnswerInvalid,
     AskChunks,
     CancelRequest,

@@ -8,9 +8,9 @@ import random
 from dataclasses import replace
 
 from adpsgd_node.core.encounters import Encounter
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.daemon.status.problem import NOT_FINITE
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.wire.admin import MemberStatus, Status

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.samples import SampleSharing

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from adpsgd_node.core.encounters import Encounter
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
+from adpsgd_node.core.run.logged_values import Logged
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.wire.admin import Evidence, Finding, MemberStatus, Status, Worth
 

@@ -38,7 +38,7 @@ from adpsgd_node.core.exchange.frame import (
     Role,
 )
 from adpsgd_node.core.exchange.journal import ExchangeKey, Journal
-from adpsgd_node.core.mismatch import protocols_differ, runs_differ
+from adpsgd_node.core.joining.mismatch import protocols_differ, runs_differ
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 
 Undo = TypeVar("Undo")

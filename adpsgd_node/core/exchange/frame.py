@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.age import FRESH, Staleness
 from adpsgd_node.core.gain import GainSignal
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 
 MAX_ROUND = 1 << 62

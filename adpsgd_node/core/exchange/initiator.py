@@ -35,7 +35,7 @@ from adpsgd_node.core.exchange.frame import (
     Open,
     Outcome,
 )
-from adpsgd_node.core.mismatch import unreadable
+from adpsgd_node.core.joining.mismatch import unreadable
 
 Sent = TypeVar("Sent")
 

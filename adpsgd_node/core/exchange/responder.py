@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 from adpsgd_node.core.exchange.engine import ExchangeEngine
 from adpsgd_node.core.exchange.frame import Abort, AbortReason, Chunk, Close, ExchangeEnd, Frame, Open, Outcome
 from adpsgd_node.core.exchange.initiator import StreamBroke, StreamEnded
-from adpsgd_node.core.mismatch import unreadable
+from adpsgd_node.core.joining.mismatch import unreadable
 
 Undo = TypeVar("Undo")
 Answer = TypeVar("Answer")

@@ -14,13 +14,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from adpsgd_node.core.backoff import backoff_s
+from adpsgd_node.core.joining.mismatch import protocols_differ, runs_differ
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.event import AskToJoin, Effect, Joined, ResolveSeeds, Waiting
 from adpsgd_node.core.membership.member import Member, MemberState
 from adpsgd_node.core.membership.packet import JoinRequest, Packet, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity, Roster
 from adpsgd_node.core.membership.schedule import JoinDue, TimerQueue
-from adpsgd_node.core.mismatch import protocols_differ, runs_differ
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address
 from adpsgd_node.settings.address import MAX_SEEDS

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.run_state import NOTHING_KNOWN, RunState
+from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.ids import Address, NodeId, RunId
 
 

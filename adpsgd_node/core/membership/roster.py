@@ -30,8 +30,8 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase, super
 from adpsgd_node.core.membership.packet import Body, Packet
 from adpsgd_node.core.membership.schedule import SuspicionOver, TimerQueue
 from adpsgd_node.core.membership.table import Table
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.recent import RecentDict
 

@@ -67,8 +67,8 @@ from adpsgd_node.core.membership.schedule import (
     TimerQueue,
 )
 from adpsgd_node.core.membership.sync import Syncing, UrgentGossip
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.ids import Address, NodeId
 
 _FEW = 16

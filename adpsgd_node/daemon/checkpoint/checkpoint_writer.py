@@ -38,9 +38,9 @@ from adpsgd_node.checkpoint.manifest import (
 from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.store import Checkpoint, Draft, Store
-from adpsgd_node.core.adoption import RunProgress
+from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.runtime.task import Watch, clean_up, in_thread
 from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import CheckpointError

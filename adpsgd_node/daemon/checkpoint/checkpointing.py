@@ -12,7 +12,7 @@ from pathlib import Path
 from adpsgd_node.checkpoint.from_model import FinishedModel, checkpoint_from_model
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.core.adoption import RunProgress
+from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext, TrainerWait
 from adpsgd_node.daemon.checkpoint.final_model_writer import FinalModelWriter
 from adpsgd_node.daemon.checkpoint.restore import Restorer

@@ -22,8 +22,8 @@ from adpsgd_node.core.exchange.initiator import Initiator, StreamBroke, StreamEn
 from adpsgd_node.core.exchange.quarantine import Offence
 from adpsgd_node.core.exchange.responder import Responder
 from adpsgd_node.core.gain import GainSignal
-from adpsgd_node.core.mismatch import unreadable
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.joining.mismatch import unreadable
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager, NonFinite, Side, offence_of
 from adpsgd_node.daemon.exchange.exchange_report import Distance, ExchangeReport
 from adpsgd_node.daemon.exchange.pace import ExchangeDeadlines

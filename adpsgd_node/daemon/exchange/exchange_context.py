@@ -20,7 +20,7 @@ from adpsgd_node.core.exchange.journal import ExchangeKey
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain import GainSignal
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.ids import Address, NodeId

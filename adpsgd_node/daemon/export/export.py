@@ -30,8 +30,8 @@ from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import RUN_FILE
 from adpsgd_node.checkpoint.stored_model import INDEX_SUFFIX, is_index, read_metadata, written_path
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
-from adpsgd_node.core.progress import Totals
 from adpsgd_node.core.relay import call_address
+from adpsgd_node.core.run.progress import Totals
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.final_model_writer import write_whole_model
 from adpsgd_node.daemon.exchange.chunk_averager import OwnBufferSpans

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, MemberState, Phase
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.telemetry.log import EventLog

@@ -1,7 +1,7 @@
 """Average the models after the last step, until each is within the tolerance of its neighbors' models.
 
 `GossipDriver` still starts the exchanges. `FinalAveraging` names the neighbors that are due, compares two models before
-they are sent, and tracks how far apart they can be. `core/agreement.py` has the rules.
+they are sent, and tracks how far apart they can be. `core/ending/agreement.py` has the rules.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
 
-from adpsgd_node.core import agreement
-from adpsgd_node.core.agreement import MARGIN, STILL, Agreement
 from adpsgd_node.core.algorithms.ad_psgd import Activity
+from adpsgd_node.core.ending import agreement
+from adpsgd_node.core.ending.agreement import MARGIN, STILL, Agreement
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import Member, Phase
 from adpsgd_node.daemon.exchange.comparison import Finding

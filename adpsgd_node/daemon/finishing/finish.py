@@ -12,7 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from adpsgd_node.core.agreement import AgreementProgress
+from adpsgd_node.core.ending.agreement import AgreementProgress
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, MemberState, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests, SampleKind

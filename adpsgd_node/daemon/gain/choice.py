@@ -5,7 +5,7 @@ from __future__ import annotations
 from adpsgd_node.core.exchange.interval import INTERVALS
 from adpsgd_node.core.gain import ADDED_REACH, FREQUENT_STEPS, MOMENTUM_STEPS, Mode, rate_scale
 from adpsgd_node.core.gain_limit import RuledOut
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.config.settings import AlgorithmName, NodeConfig
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.training import TrainerView

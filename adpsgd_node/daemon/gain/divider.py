@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from adpsgd_node.core.division import Offer
 from adpsgd_node.core.gain import Mode
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.model_buffer import Header
 from adpsgd_node.telemetry.log import EventLog

@@ -23,7 +23,7 @@ from adpsgd_node.core.gain_limit import RuledOut, limited
 from adpsgd_node.core.instability import MAX_GAIN, SAFE_GAIN
 from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.gain.own_change import OwnChange, cosine
 from adpsgd_node.ids import NodeId
 

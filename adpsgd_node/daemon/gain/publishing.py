@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from adpsgd_node.core.gain import Gain
-from adpsgd_node.core.progress import Totals
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import Totals
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.model_buffer import Header
 
 

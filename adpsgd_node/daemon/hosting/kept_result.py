@@ -21,8 +21,8 @@ import numpy as np
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.precision import differing_values
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import usual_step_s
 from adpsgd_node.daemon.hosting.agreeing import agree
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters

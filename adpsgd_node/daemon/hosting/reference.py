@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 from adpsgd_node.core.gain import Mode
-from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.reference import ALIKE, StepSize, adjustment, batch_ratio
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import ProgressCounter
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.limits import MAX_COUNT

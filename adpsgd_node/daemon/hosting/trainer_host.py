@@ -12,8 +12,8 @@ from pathlib import Path
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.algorithms.ad_psgd import Activity
+from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.precision import differing_values
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error

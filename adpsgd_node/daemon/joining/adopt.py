@@ -1,7 +1,7 @@
 """Find the parameters with which a node begins to train: a peer's model, the newest checkpoint, or the script's own.
 
-`core.adoption` decides where the parameters come from, or that the node must wait for another one. This module asks the
-peers what they have (their *offers*), and carries out the decision. A peer that sends its model is a *donor*.
+`core.joining.adoption` decides where the parameters come from, or that the node must wait for another one. This module
+asks the peers what they have (their *offers*), and carries out the decision. A peer that sends its model is a *donor*.
 
 An *outbound-only* member accepts no connections, and can be called only through another node, a *relay*. Such members
 are asked last, and only if no other member can send the model.
@@ -16,11 +16,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.core.adoption import STARTING, Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
+from adpsgd_node.core.joining.adoption import STARTING, Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
-from adpsgd_node.core.progress import ProgressCounter
 from adpsgd_node.core.relay import lacks_callable_holders
-from adpsgd_node.core.run_state import NOTHING_KEPT, Finish, NewestCheckpoint
+from adpsgd_node.core.run.progress import ProgressCounter
+from adpsgd_node.core.run.run_state import NOTHING_KEPT, Finish, NewestCheckpoint
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.joining.fetch import Fetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers

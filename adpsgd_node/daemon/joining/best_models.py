@@ -20,10 +20,10 @@ from pathlib import Path
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best, why_unfit
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
-from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay import call_address
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.best import Best, Choice, best_of
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure, fetch_file
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import DisagreementError, TransportError, WireError

@@ -21,13 +21,13 @@ import numpy.typing as npt
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
-from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.budget import ByteBudget
+from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle

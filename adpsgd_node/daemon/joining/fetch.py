@@ -1,7 +1,7 @@
 """Copy the run's model from peers that have it, the *donors*.
 
-`Fetcher` copies the tensors that exchanges average, from several donors at once. `core.fetch` plans which chunks to
-request from which donor, and this module does the I/O.
+`Fetcher` copies the tensors that exchanges average, from several donors at once. `core.joining.fetch` plans which
+chunks to request from which donor, and this module does the I/O.
 
 `FrozenFetcher` copies frozen and constant tensors, for a script that joins with `adopt_frozen`. It copies only those
 whose values differ from this node's, from one peer at a time:
@@ -27,7 +27,7 @@ import numpy as np
 from adpsgd_node.checkpoint.frozen_file import WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import encode_header
 from adpsgd_node.core.age import StalePeers
-from adpsgd_node.core.fetch import (
+from adpsgd_node.core.joining.fetch import (
     AnswerInvalid,
     AskChunks,
     CancelRequest,

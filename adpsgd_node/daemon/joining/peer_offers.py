@@ -12,13 +12,13 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from adpsgd_node.core.adoption import Offer, RunProgress
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.joining.adoption import Offer, RunProgress
+from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
-from adpsgd_node.core.precision import differing_values
 from adpsgd_node.core.relay import call_address
-from adpsgd_node.core.run_state import NOTHING_KNOWN, Run
+from adpsgd_node.core.run.run_state import NOTHING_KNOWN, Run
 from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId

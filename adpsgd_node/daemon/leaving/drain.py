@@ -2,8 +2,8 @@
 
     TRAINER -> RECONCILE -> EXCHANGE -> CHECKPOINT -> SCRIPT      then the app says goodbye and closes the servers
 
-Each stage has a deadline (`core.leaving`), so later stages can use the time that earlier ones did not need. A stage
-that misses its deadline is cancelled and reported; the stages after it still run.
+Each stage has a deadline (`core.ending.leaving`), so later stages can use the time that earlier ones did not need. A
+stage that misses its deadline is cancelled and reported; the stages after it still run.
 
 `ScriptEnding` ends the training script: first by `node.should_stop`, then by SIGTERM, finally by SIGKILL.
 
@@ -23,9 +23,17 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from adpsgd_node.core.ending.leaving import (
+    LOOP_SHARE,
+    PAUSES,
+    TERM_SHARE,
+    TRAINER,
+    LeavingTimes,
+    enough_s,
+    plan_leaving,
+)
 from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.frame import Outcome
-from adpsgd_node.core.leaving import LOOP_SHARE, PAUSES, TERM_SHARE, TRAINER, LeavingTimes, enough_s, plan_leaving
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import call_address, callees
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import NO_SCRIPT, NO_STEP_ENDED, NOT_WRITTEN, SCRIPT_ENDED

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from adpsgd_node.checkpoint.extra_files import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
-from adpsgd_node.core.adoption import STARTING
+from adpsgd_node.core.joining.adoption import STARTING
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.finishing.finish import FinalConsensus

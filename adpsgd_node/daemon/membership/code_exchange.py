@@ -13,8 +13,8 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import replace
 
+from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.project_code import ProjectCode
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.script.identity import script_arguments

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from adpsgd_node.core.joining.mismatch import unreadable
 from adpsgd_node.core.membership.config import membership_preset
 from adpsgd_node.core.membership.event import (
     AskToJoin,
@@ -35,8 +36,7 @@ from adpsgd_node.core.membership.namesake import Namesake, name_taken
 from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
-from adpsgd_node.core.mismatch import unreadable
-from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.member_log import MemberLog
 from adpsgd_node.daemon.membership.reachability import Reachability

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
+from adpsgd_node.core.joining.mismatch import unreadable
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.mismatch import unreadable
 from adpsgd_node.core.relay import ANSWER_S, PAUSE_S, WAIT_S, RelayChoice, callee_of, next_relay
 from adpsgd_node.daemon.relay.relay import Relay
 from adpsgd_node.daemon.runtime.task import Tasks

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.experiment_file import ExperimentRecord, read_experiment, write_experiment
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, EARLIER
-from adpsgd_node.core.project_code import MAX_FILES, CodeDifference, ProjectCode
+from adpsgd_node.core.joining.project_code import MAX_FILES, CodeDifference, ProjectCode
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script, script_arguments, script_name
 from adpsgd_node.errors import CheckpointError

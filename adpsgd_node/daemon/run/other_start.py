@@ -1,8 +1,8 @@
 """Keep this node's training when it meets a run of the same name that was started separately.
 
 That happens when the first machine is lost with its disk, and its command is typed again: nothing tells it that the run
-exists. The two *starts* differ in the time at which they began (`core.adoption.is_other_start`). Gossip would merge
-their states for good, so a starting node compares them before it sends or accepts any state.
+exists. The two *starts* differ in the time at which they began (`core.joining.adoption.is_other_start`). Gossip would
+merge their states for good, so a starting node compares them before it sends or accepts any state.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from adpsgd_node.core.adoption import is_other_start, outweighs
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.joining.adoption import is_other_start, outweighs
+from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.membership.member import HOLDING, Member
-from adpsgd_node.core.mismatch import OTHER_RUN_PREFIX
-from adpsgd_node.core.run_state import NOTHING_KNOWN, RunState
+from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, Returning

@@ -1,6 +1,6 @@
 """Keep this node's knowledge of the run's target, start and finish, and store it in the output folder.
 
-The state of a run (`core.run_state`) outlives its nodes: it spreads by gossip, and a node that starts reads it from
+The state of a run (`core.run.run_state`) outlives its nodes: it spreads by gossip, and a node that starts reads it from
 `run.json` in its output folder. Without it, a node that starts late would train a finished run from the beginning.
 
 - The *target* is the number of samples, of all nodes together, at which the run stops. Each change raises its
@@ -28,10 +28,10 @@ from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, is_index, written_path
 from adpsgd_node.checkpoint.stored_progress import totals_of
-from adpsgd_node.core.adoption import RunProgress
 from adpsgd_node.core.gain import Gain
-from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
-from adpsgd_node.core.run_state import (
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
+from adpsgd_node.core.run.run_state import (
     MAX_SAMPLES,
     NOTHING_KNOWN,
     AskedTarget,
@@ -42,7 +42,7 @@ from adpsgd_node.core.run_state import (
     Target,
     falls_short,
 )
-from adpsgd_node.core.script_progress import ScriptProgress, script_progress
+from adpsgd_node.core.run.script_progress import ScriptProgress, script_progress
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.gain.publishing import sample_weight
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere

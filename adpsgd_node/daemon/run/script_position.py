@@ -6,8 +6,8 @@ checkpoint's steps and samples become one entry of the run's counters (`SCRIPT_C
 
 from __future__ import annotations
 
-from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.limits import MAX_COUNT

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Sequence
 
-from adpsgd_node.core.project_code import MAX_FILES, ProjectCode, is_valid_path
+from adpsgd_node.core.joining.project_code import MAX_FILES, ProjectCode, is_valid_path
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script
 from adpsgd_node.system.source_files import python_files, source_digests

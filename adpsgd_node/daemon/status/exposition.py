@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from adpsgd_node.core.adoption import STARTING
 from adpsgd_node.core.gain import Mode
+from adpsgd_node.core.joining.adoption import STARTING
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO

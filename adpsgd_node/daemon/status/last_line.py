@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
-from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter
-from adpsgd_node.core.run_state import falls_short
+from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter
+from adpsgd_node.core.run.run_state import falls_short
 from adpsgd_node.daemon.leaving.next_step import how_to_load, next_step
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.run.run_store import SLACK_STEPS

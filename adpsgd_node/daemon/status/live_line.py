@@ -7,7 +7,7 @@ from collections import Counter
 
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.core.membership.swim import Swim
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.telemetry.log import EventLog

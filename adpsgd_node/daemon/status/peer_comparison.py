@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from adpsgd_node.core.age import AWAY_S
+from adpsgd_node.core.joining.project_code import CodeDifference
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
-from adpsgd_node.core.project_code import CodeDifference
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.node import DaemonNode

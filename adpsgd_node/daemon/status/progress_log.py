@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from adpsgd_node.core.script_progress import ScriptProgress
+from adpsgd_node.core.run.script_progress import ScriptProgress
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import duration
 from adpsgd_node.wire.admin import Worth

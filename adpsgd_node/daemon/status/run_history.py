@@ -13,7 +13,7 @@ from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.membership.contact import Contact, SelfReport
 from adpsgd_node.core.membership.member import Member, Phase
 from adpsgd_node.core.membership.swim import Swim
-from adpsgd_node.core.progress import Speeds
+from adpsgd_node.core.run.progress import Speeds
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.status.hang_detector import HangDetector
 from adpsgd_node.daemon.status.summary import MemberProgress, Summary, summarize

@@ -7,10 +7,10 @@ from dataclasses import asdict
 from typing import Any
 
 from adpsgd_node.core.encounters import Encounter
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
+from adpsgd_node.core.run.logged_values import Logged
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import by_condition, summary_of
 from adpsgd_node.errors import WireError

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.run_state import falls_short
+from adpsgd_node.core.run.run_state import falls_short
 from adpsgd_node.daemon.control.node_files import KILLED, ExitNote
 from adpsgd_node.daemon.status.problem import NOT_TRAINING, quarantine
 from adpsgd_node.settings.address import is_loopback, split_address

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
-from adpsgd_node.core.mismatch import too_long
+from adpsgd_node.core.joining.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import TcpInfo, read_tcp_info
 from adpsgd_node.net.transport import Message

@@ -18,7 +18,7 @@ from collections.abc import Coroutine, Sequence
 
 import numpy as np
 
-from adpsgd_node.core.mismatch import too_long
+from adpsgd_node.core.joining.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import TcpInfo
 from adpsgd_node.net.bulk.message_socket import HEADER_BYTES, MessageSocket

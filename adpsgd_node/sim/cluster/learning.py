@@ -16,7 +16,7 @@ from adpsgd_node.core.exchange.frame import Decline, DeclineReason, ExchangeEnd,
 from adpsgd_node.core.membership import MembershipConfig
 from adpsgd_node.core.membership.event import Advanced, Effect, MemberChanged
 from adpsgd_node.core.outlier import LossWatch
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.ids import NodeId
 from adpsgd_node.sim.cluster.exchange import ExchangeSimulation, Participant
 from adpsgd_node.sim.cluster.membership import MemberProcess

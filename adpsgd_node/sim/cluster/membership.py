@@ -31,7 +31,7 @@ from adpsgd_node.core.membership.event import (
     PacketReceived,
     SendPacket,
 )
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.sim.clock import Clock, Timer
 from adpsgd_node.sim.cluster.network import Link, Network

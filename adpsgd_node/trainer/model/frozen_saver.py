@@ -30,7 +30,7 @@ from adpsgd_node.checkpoint.frozen_file import (
 )
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, StoredEntry
-from adpsgd_node.core.precision import rounded_alike
+from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.core.tensor import QUANT_STATE, SampleKind, TensorSample, can_load
 from adpsgd_node.errors import CheckpointError, ModelError, TrainerError
 from adpsgd_node.text import join_names

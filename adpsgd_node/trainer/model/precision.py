@@ -1,4 +1,4 @@
-"""Sample frozen tensors so that `core.precision` can compare them, and load values that have another dtype."""
+"""Sample frozen tensors so that `core.joining.precision` can compare them, and load values that have another dtype."""
 
 from __future__ import annotations
 

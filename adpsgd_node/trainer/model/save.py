@@ -30,7 +30,7 @@ from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_draft import WholeModel, write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, final_model_metadata
 from adpsgd_node.checkpoint.stored_model import index_path, path_without_overwrite
-from adpsgd_node.core.precision import rounded_alike
+from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer

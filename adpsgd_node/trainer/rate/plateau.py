@@ -2,7 +2,7 @@
 
 That scheduler cuts the rate by a history of metrics, so its state cannot be computed from the run's progress. Nodes
 that each kept their own history would cut at different epochs, and a node that starts late would miss cuts. So the
-state is a part of the run's state (`core.run_state.Plateau`). The node whose script first makes a call of `step`
+state is a part of the run's state (`core.run.run_state.Plateau`). The node whose script first makes a call of `step`
 decides by its own metric, and the other nodes take over the result instead of making that call.
 
 Calls in skipped epochs are left out, as the same model after each of them would look like a plateau. But if all nodes
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from adpsgd_node.core.run_state import Plateau
+from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.rate.schedule import write_rates

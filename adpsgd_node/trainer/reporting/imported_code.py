@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from adpsgd_node.core.project_code import (
+from adpsgd_node.core.joining.project_code import (
     MAIN_PACKAGES,
     MAX_FILES,
     ProjectCode,

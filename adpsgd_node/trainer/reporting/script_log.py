@@ -15,8 +15,8 @@ from typing import SupportsFloat
 
 import torch
 
-from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
 from adpsgd_node.core.outlier import JUMP, NEGLIGIBLE, WINDOW
+from adpsgd_node.core.run.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import AFTER_LAST_STEP, Header
 from adpsgd_node.text import printable

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, decode_run, encode_run, read_run, write_run
-from adpsgd_node.core.best import Best, Choice
-from adpsgd_node.core.run_state import Buffers, Finish, RunState, Target
+from adpsgd_node.core.run.best import Best, Choice
+from adpsgd_node.core.run.run_state import Buffers, Finish, RunState, Target
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId
 

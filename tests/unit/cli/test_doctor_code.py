@@ -13,7 +13,7 @@ from adpsgd_cli.doctor import reachability
 from adpsgd_cli.doctor.code import check_code
 from adpsgd_cli.doctor.finding import Severity
 from adpsgd_cli.doctor.imports import check_imports
-from adpsgd_node.core.project_code import MAX_FILES
+from adpsgd_node.core.joining.project_code import MAX_FILES
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.code_exchange import CodeExchange

@@ -13,7 +13,7 @@ import pytest
 from adpsgd_node.checkpoint.lock import lock_file
 from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Store
-from adpsgd_node.core.run_state import Finish, RunState, Target
+from adpsgd_node.core.run.run_state import Finish, RunState, Target
 from support.checkpoints import RUN, manifest_of, model_buffer_of, write
 
 

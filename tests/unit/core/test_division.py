@@ -6,8 +6,8 @@ from adpsgd_node.core.division import Offer, SecondMoments, best_part, expected
 from adpsgd_node.core.exchange.interval import Situation
 from adpsgd_node.core.gain import Estimates, Mode, Noise, Participants, warmed_up
 from adpsgd_node.core.gain_limit import RuledOut
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
+from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
 
 

@@ -21,8 +21,8 @@ from adpsgd_node.core.gain import (
     Participants,
     Similarity,
 )
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry, Totals
-from adpsgd_node.core.run_state import AskedTarget, Finish, Run, RunState
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry, Totals
+from adpsgd_node.core.run.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
 
 A, B, C = (NodeId(name, 1) for name in "abc")

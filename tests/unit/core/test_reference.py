@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
 from adpsgd_node.core.reference import Adjustment, StepSize, adjustment, counts_reference_steps
-from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.ids import RunId
 
 FIRST = StepSize(batch=32, rate=0.1, epoch_steps=100, steps=400)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.config.settings import CheckpointConfig

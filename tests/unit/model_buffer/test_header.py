@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from adpsgd_node.core.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.core.run.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
 from adpsgd_node.model_buffer.header import (
     HEADER_BYTES,
     LOGGED_BYTES,

@@ -15,7 +15,7 @@ from oracle.keeping import lost_work
 from oracle.script import BATCH, RATE, VALIDATION
 from oracle.trial import BATCH_S, Notes, Trial
 
-from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.run.progress import Totals
 
 SIZE, EPOCHS = 320, 4
 STEPS = EPOCHS * SIZE // BATCH

@@ -6,8 +6,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd, Role
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.telemetry.metrics import MAX_LOST, Metrics, PacketFault
 from support.metrics_page import PAGE, families, with_tables
 

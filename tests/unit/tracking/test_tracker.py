@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from adpsgd_node.core.logged_values import Logged
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.tracking import __main__ as program
 from adpsgd_node.tracking import tracker

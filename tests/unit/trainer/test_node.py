@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
-from adpsgd_node.core.logged_values import Logged
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.errors import (
     DaemonLostError,
     JoinError,

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.best import Best, Choice
 from adpsgd_node.core.membership import config
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
@@ -23,9 +22,18 @@ from adpsgd_node.core.membership.packet import (
     Refusal,
     RefusalReason,
 )
-from adpsgd_node.core.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
 from adpsgd_node.core.rate_history import REPORTED_SPANS, RateSpan
-from adpsgd_node.core.run_state import NOTHING_KNOWN, Buffers, Finish, LostProgress, NewestCheckpoint, RunState, Target
+from adpsgd_node.core.run.best import Best, Choice
+from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
+from adpsgd_node.core.run.run_state import (
+    NOTHING_KNOWN,
+    Buffers,
+    Finish,
+    LostProgress,
+    NewestCheckpoint,
+    RunState,
+    Target,
+)
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.algorithms.baselines.world import World, WorldFormation, absent, ready
+from adpsgd_node.core.joining.mismatch import protocols_differ, runs_differ
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
-from adpsgd_node.core.mismatch import protocols_differ, runs_differ
 from adpsgd_node.errors import (
     AdpsgdError,
     ConfigError,

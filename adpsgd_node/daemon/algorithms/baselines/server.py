@@ -13,7 +13,7 @@ import numpy as np
 from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.algorithms.baselines.a_psgd import AppliedPushes, shards
 from adpsgd_node.core.exchange.frame import Chunk, Decline, DeclineReason
-from adpsgd_node.core.mismatch import protocols_differ, runs_differ
+from adpsgd_node.core.joining.mismatch import protocols_differ, runs_differ
 from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S
 from adpsgd_node.daemon.exchange.throttle import UNLIMITED, Throttle
 from adpsgd_node.errors import StreamBrokenError, WireError

@@ -11,8 +11,8 @@ import numpy as np
 
 from adpsgd_node.codecs import codec_named
 from adpsgd_node.core.exchange.frame import Chunk, CodecName, Decline, DeclineReason
+from adpsgd_node.core.joining.mismatch import unreadable
 from adpsgd_node.core.membership.member import Member
-from adpsgd_node.core.mismatch import unreadable
 from adpsgd_node.daemon.algorithms.baselines.server import MESSAGE_TIMEOUT_S, NotFiniteError
 from adpsgd_node.daemon.exchange.chunk_averager import OwnBufferSpans
 from adpsgd_node.daemon.exchange.pace import OPEN_WAIT_S

@@ -15,9 +15,9 @@ import pytest
 from rich.console import Console
 
 from adpsgd_cli.node.status_view import number, to_table
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState
-from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
+from adpsgd_node.core.run.logged_values import Logged
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.status_json import to_json
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.wire.admin import MemberStatus, Status

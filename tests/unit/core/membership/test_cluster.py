@@ -21,7 +21,7 @@ from adpsgd_node.core.membership.event import (
     SendPacket,
     Waiting,
 )
-from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.run.progress import Totals
 from adpsgd_node.ids import NodeId
 from adpsgd_node.sim import Link, MemberProcess, MembershipSimulation
 from adpsgd_node.sim.clock import Clock

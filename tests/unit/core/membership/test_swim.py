@@ -38,7 +38,7 @@ from adpsgd_node.core.membership.event import (
 from adpsgd_node.core.membership.health import MAX_SLOWNESS
 from adpsgd_node.core.membership.packet import Ack, Ping, PingRequest
 from adpsgd_node.core.membership.schedule import SuspicionOver
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from support.swim_driver import answered, member, packet, sent, suspect, swim
 

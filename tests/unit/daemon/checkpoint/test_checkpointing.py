@@ -23,8 +23,8 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.lock import is_locked
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_buffer_file import load_model
-from adpsgd_node.core.adoption import RunProgress
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.daemon.checkpoint import checkpoint_writer, checkpointing
 from adpsgd_node.daemon.checkpoint.checkpointing import first_after_s
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError

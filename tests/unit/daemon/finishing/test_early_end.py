@@ -10,8 +10,8 @@ import pytest
 
 from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import RunState, Target
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import RunState, Target
 from adpsgd_node.daemon.finishing.early_end import LONG_DEAD_S, RECOUNT_S, EarlyEnd, vote_for_revision
 from adpsgd_node.ids import Address, NodeId
 from support.virtual_clock import in_virtual_time

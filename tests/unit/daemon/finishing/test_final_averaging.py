@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.agreement import PATIENCE_S
+from adpsgd_node.core.ending.agreement import PATIENCE_S
 from support.final_averaging import TOLERANCE, Run
 from support.virtual_clock import in_virtual_time
 

@@ -11,7 +11,7 @@ import pytest
 
 from adpsgd_node.core.membership.contact import Contacts, SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.core.progress import ProgressCounter
+from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.finishing.finish import BUSY_LIMIT_S, POLL_INTERVAL_S, FinalConsensus
 from adpsgd_node.daemon.runtime.task import Watch

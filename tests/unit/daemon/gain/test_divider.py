@@ -8,8 +8,8 @@ import pytest
 
 from adpsgd_node.core.gain import GainSignal, Mode
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.daemon.exchange.frequency import Frequency
 from adpsgd_node.daemon.gain import meter

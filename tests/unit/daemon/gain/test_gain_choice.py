@@ -8,7 +8,7 @@ import pytest
 
 from adpsgd_node.core.gain import Estimates, Gain, Mode
 from adpsgd_node.core.gain_limit import RuledOut
-from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.gain.choice import GainChoice, why_low
 

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.gain import Mode
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.reference import StepSize
-from adpsgd_node.core.run_state import Run, RunState
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.daemon.hosting import reference
 from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from adpsgd_node.core.adoption import Offer, RunProgress
+from adpsgd_node.core.joining.adoption import Offer, RunProgress
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.run_state import NewestCheckpoint
+from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.run_state import NewestCheckpoint
 from adpsgd_node.daemon.joining.adopt import RELAY_PATIENCE_S, Adopter, Origin, TrainedElsewhere
 from adpsgd_node.errors import ModelMissingError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId

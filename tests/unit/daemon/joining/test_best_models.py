@@ -17,9 +17,9 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
-from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.run_state import Run, RunState, Target
+from adpsgd_node.core.run.best import Best, Choice, best_of
+from adpsgd_node.core.run.run_state import Run, RunState, Target
 from adpsgd_node.daemon.joining import best_models, donor, transfer
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import MAX_FETCHES

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from adpsgd_node.core.fetch import FetchConfig
+from adpsgd_node.core.joining.fetch import FetchConfig
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.relay import PAUSE_S, call_address
 from adpsgd_node.daemon.joining.donor import BLOCK_BYTES, BURST_S, MAX_FETCHES

@@ -12,7 +12,7 @@ from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import read_header
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.joining.fetch import FrozenFetcher
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.precision import differing_values
-from adpsgd_node.core.run_state import Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.finishing.finish import FrozenCheck
 from adpsgd_node.daemon.joining.fetch import FrozenFetcher

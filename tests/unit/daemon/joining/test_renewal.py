@@ -15,7 +15,7 @@ import pytest
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import Offence, OffenceKind
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.daemon.exchange.chunk_checks import MAX_PARDONS, ChunkChecks
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.joining.renewal import MAX_REPAIRS

@@ -14,7 +14,7 @@ from adpsgd_cli.up import question
 from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE
 from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.config import compose
-from adpsgd_node.core.project_code import ProjectCode
+from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.experiment import Changes, Experiment
 from adpsgd_node.errors import AdpsgdError

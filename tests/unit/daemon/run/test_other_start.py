@@ -12,9 +12,9 @@ import pytest
 
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.config import compose
-from adpsgd_node.core.adoption import is_other_start
+from adpsgd_node.core.joining.adoption import is_other_start
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.run_state import NewestCheckpoint, Run, RunState
+from adpsgd_node.core.run.run_state import NewestCheckpoint, Run, RunState
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.other_start import OtherStart
 from adpsgd_node.daemon.run.run_store import RunContext, RunStore

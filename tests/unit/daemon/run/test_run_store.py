@@ -14,10 +14,10 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import read_run
-from adpsgd_node.core.adoption import RunProgress
-from adpsgd_node.core.best import Best, Choice
-from adpsgd_node.core.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.core.run_state import (
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.run.best import Best, Choice
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.core.run.run_state import (
     NOTHING_KNOWN,
     AskedTarget,
     Buffers,

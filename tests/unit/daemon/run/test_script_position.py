@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from adpsgd_node.core.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry, Totals
-from adpsgd_node.core.run_state import AskedTarget, Run
+from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry, Totals
+from adpsgd_node.core.run.run_state import AskedTarget, Run
 from adpsgd_node.daemon.run.script_position import FOUNDER_S, ScriptPosition
 from adpsgd_node.ids import NodeId
 from adpsgd_node.trainer.ranks.group import new_view

@@ -11,9 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.project_code import ProjectCode
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.daemon.membership.code_exchange import MAX_VARIANTS, CodeExchange
 from adpsgd_node.daemon.status.peer_comparison import CODE_WAIT_S, PeerComparison

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.daemon.status.peer_comparison import PeerComparison
 from adpsgd_node.telemetry.node_state import Problem
 

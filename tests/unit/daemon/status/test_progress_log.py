@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.script_progress import ProgressUnit, ScriptProgress
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.progress_log import ProgressLog, Reading
 
 

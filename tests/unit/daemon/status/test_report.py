@@ -16,8 +16,8 @@ from rich.console import Console
 from adpsgd_cli.node.status_view import to_table
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.core.progress import ProgressEntry
-from adpsgd_node.core.run_state import RunState, Target
+from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.run_state import RunState, Target
 from adpsgd_node.daemon.exchange.gossip import GossipDriver
 from adpsgd_node.daemon.status.report import MEMBERS_PER_S
 from adpsgd_node.daemon.status.status_json import to_json

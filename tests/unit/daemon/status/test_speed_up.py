@@ -10,7 +10,7 @@ import pytest
 from adpsgd_node.core.gain import Estimates, Gain, Mode
 from adpsgd_node.core.gain_limit import RuledOut
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.progress import Totals
+from adpsgd_node.core.run.progress import Totals
 from adpsgd_node.daemon.status.node_cost import Cost, CostMeter, Times, cost_between
 from adpsgd_node.daemon.status.speed_up import SpeedUp
 from adpsgd_node.model_buffer import TrainerState

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from adpsgd_node.core.logged_values import Logged
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.daemon.status.status_json import from_json, to_json
 from support.run_pictures import TARGET, TRAINED, finished, healthy, one_dead
 from support.status import example_status

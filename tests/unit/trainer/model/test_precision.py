@@ -12,7 +12,7 @@ from torch import nn
 
 from adpsgd_node.checkpoint.best_file import why_unfit
 from adpsgd_node.checkpoint.frozen_file import find_large
-from adpsgd_node.core.precision import differing_values
+from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.tensor import CHANGED_PARAMETER, FrozenDigests
 from adpsgd_node.errors import CheckpointError, ModelError
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver

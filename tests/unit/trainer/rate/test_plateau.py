@@ -7,7 +7,7 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from adpsgd_node.checkpoint.run_file import RunRecord, decode_run, encode_run
-from adpsgd_node.core.run_state import Plateau, Run, RunState
+from adpsgd_node.core.run.run_state import Plateau, Run, RunState
 from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS
 from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
 from adpsgd_node.trainer.rate.plateau import Channel, SharedPlateau

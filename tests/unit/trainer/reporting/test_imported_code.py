@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
-from adpsgd_node.core.project_code import ProjectCode
+from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.trainer.reporting import imported_code as module
 from adpsgd_node.wire.code import decode_imported, encode_imported
 

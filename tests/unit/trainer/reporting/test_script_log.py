@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.core.logged_values import MAX_LOGGED, Logged
+from adpsgd_node.core.run.logged_values import MAX_LOGGED, Logged
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.reporting.script_log import ScriptLog, busy

@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import adpsgd_node
-from adpsgd_node.core.run_state import Plateau
+from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.loader import Batches, assign_loader

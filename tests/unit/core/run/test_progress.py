@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.progress import OwnCount, ProgressCounter, ProgressEntry, Speeds, Totals
+from adpsgd_node.core.run.progress import OwnCount, ProgressCounter, ProgressEntry, Speeds, Totals
 from adpsgd_node.ids import NodeId
 
 A, B = NodeId("a", 1), NodeId("b", 1)

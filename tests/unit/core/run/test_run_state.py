@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.run_state import (
+from adpsgd_node.core.run.run_state import (
     MAX_SAMPLES,
     NOTHING_KNOWN,
     AskedTarget,

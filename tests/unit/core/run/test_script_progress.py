@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.progress import Totals
-from adpsgd_node.core.run_state import RunState, Target
-from adpsgd_node.core.script_progress import script_progress
+from adpsgd_node.core.run.progress import Totals
+from adpsgd_node.core.run.run_state import RunState, Target
+from adpsgd_node.core.run.script_progress import script_progress
 
 
 @pytest.mark.parametrize("extra", [0, 777])

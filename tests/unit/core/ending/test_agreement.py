@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from adpsgd_node.core.agreement import (
+from adpsgd_node.core.ending.agreement import (
     MARGIN,
     MAX_MOVES,
     MAX_PASSES,

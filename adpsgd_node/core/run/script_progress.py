@@ -10,8 +10,8 @@ import enum
 import math
 from dataclasses import dataclass
 
-from adpsgd_node.core.progress import Totals
-from adpsgd_node.core.run_state import RunState
+from adpsgd_node.core.run.progress import Totals
+from adpsgd_node.core.run.run_state import RunState
 
 ROUNDING = 1e-9
 """Added before a quotient is rounded down, as 2.3 epochs may be stored as 2.2999..."""

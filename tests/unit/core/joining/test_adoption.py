@@ -7,7 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from adpsgd_node.core.adoption import Adopt, Asker, Decision, ModelMissing, Offer, RunProgress, StartRun, Wait, decide
+from adpsgd_node.core.joining.adoption import (
+    Adopt,
+    Asker,
+    Decision,
+    ModelMissing,
+    Offer,
+    RunProgress,
+    StartRun,
+    Wait,
+    decide,
+)
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.ids import Address, NodeId
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from adpsgd_node.core.project_code import MAX_ARGUMENTS, CodeDifference, ProjectCode
+from adpsgd_node.core.joining.project_code import MAX_ARGUMENTS, CodeDifference, ProjectCode
 from adpsgd_node.errors import WireError
 from adpsgd_node.wire.code import decode_code, encode_code
 

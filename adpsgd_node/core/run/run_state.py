@@ -1,7 +1,7 @@
 """Define what all nodes know about a run: how long it trains, when it began, and how it finished.
 
 Each node keeps the larger of what it knows and what it hears (`merge`). This is commutative, associative and
-idempotent, so gossip in any order leads to the same state, as for the counters of `core.progress`.
+idempotent, so gossip in any order leads to the same state, as for the counters of `core.run.progress`.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import math
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.assignment.order_seed import NO_SEED, OPEN_SEED
-from adpsgd_node.core.best import Best, Choice, best_of
 from adpsgd_node.core.gain import Mode
-from adpsgd_node.core.progress import Totals
 from adpsgd_node.core.reference import StepSize
+from adpsgd_node.core.run.best import Best, Choice, best_of
+from adpsgd_node.core.run.progress import Totals
 
 MAX_SAMPLES = (1 << 63) - 1
 """Largest target and largest data set. Larger numbers count as this one."""

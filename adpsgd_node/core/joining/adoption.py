@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.member import Member, Phase
-from adpsgd_node.core.run_state import RunState
+from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.ids import NodeId
 
 STARTING = frozenset({Phase.JOINING, Phase.IDLE, Phase.INITIALIZING})

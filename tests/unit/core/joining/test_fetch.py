@@ -7,7 +7,7 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from adpsgd_node.core.fetch import (
+from adpsgd_node.core.joining.fetch import (
     JITTER,
     AskChunks,
     CancelRequest,

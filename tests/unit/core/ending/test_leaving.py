@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.leaving import LeavingTimes, enough_s, plan_leaving
+from adpsgd_node.core.ending.leaving import LeavingTimes, enough_s, plan_leaving
 
 QUICK = {"exchange_s": 0.1, "checkpoint_s": 0.2}
 

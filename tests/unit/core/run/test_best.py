@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 
-from adpsgd_node.core.best import Best, Choice, best_of
-from adpsgd_node.core.run_state import Finish, RunState, Target
+from adpsgd_node.core.run.best import Best, Choice, best_of
+from adpsgd_node.core.run.run_state import Finish, RunState, Target
 
 EVALUATIONS = tuple(Best(float(score), 100, f"n{score}", score) for score in range(7))
 
