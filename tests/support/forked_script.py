@@ -6,6 +6,7 @@ as the script where it would replace itself by a new interpreter.
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import random
@@ -45,10 +46,12 @@ def start_scripts_by(requests: int) -> None:
     server = ForkServer(socket.socket(fileno=requests))
 
     def start(_: Sequence[str], *, stdin: io.BufferedWriter, pass_fds: Sequence[int], **__: Any) -> Forked:
-        (out, to_out), (error, to_error) = os.pipe(), os.pipe()
-        process = server.fork({}, os.getcwd(), [stdin.fileno(), to_out, to_error, *pass_fds])
-        os.close(to_out)
-        os.close(to_error)
+        (out, to_out), (error, to_error), (held, hold) = os.pipe(), os.pipe(), os.pipe()
+        process = server.fork({}, os.getcwd(), [stdin.fileno(), to_out, to_error, *pass_fds, held])
+        for descriptor in (to_out, to_error, held):
+            os.close(descriptor)
+        # A real child keeps its id until the daemon reaps it. A fork does not, so it waits until the daemon watches it.
+        asyncio.get_running_loop().call_soon(os.close, hold)
         process.stdout, process.stderr = os.fdopen(out, "rb"), os.fdopen(error, "rb")
         return process
 
@@ -143,7 +146,9 @@ if __name__ == "__main__":
     if given:  # a script that starts its own daemon
         renew()
         run(given)
-    to_daemon, to_trainer = sockets
+    to_daemon, to_trainer, until_watched = sockets
+    os.read(until_watched, 1)
+    os.close(until_watched)
     begun = run_shim(to_daemon, to_trainer)
     os.environb.clear()
     os.environb.update(begun.environment)
