@@ -30,8 +30,8 @@ core.membership.config.MAX_UPDATES_PER_PACKET                updates in a packet
 core.membership.roster.MAX_LEAP                             how far an incarnation reported by others may be ahead
 daemon.membership.reachability.MAX_FOR_ONE                      `DialBack` connections to one host in a minute
 daemon.membership.reachability.MAX_IN_ALL                       `DialBack` connections in a minute
-core.joining.project_code.MAX_FILES                                  files in a `ProjectCode`
-core.joining.project_code.MAX_ARGUMENTS                              arguments in a `ProjectCode`
+core.joining.project_code.MAX_FILES                          files in a `ProjectCode`
+core.joining.project_code.MAX_ARGUMENTS                      arguments in a `ProjectCode`
 wire.code.MAX_CODE_BYTES                                     `CodeRequest`, and its answer
 wire.membership.UPLOAD_PIECE_BYTES                           padding of an `UploadPiece`, unless it has none
 wire.membership.MAX_UPLOAD_PIECES                            pieces of one `Upload`
