@@ -16,9 +16,9 @@ from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.system.aside_file import put_all_back
+from adpsgd_node.resume.files.aside_file import put_all_back
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.system.file_sync import sync_folder
-from adpsgd_node.system.written_files import SCRIPT_FOLDER
 
 CHECKPOINTS = "checkpoints"
 EARLIER = "earlier"

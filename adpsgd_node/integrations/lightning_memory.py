@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from adpsgd_node.integrations.lightning_package import callbacks_of
+from adpsgd_node.resume.plain_json import Encoder, decode
+from adpsgd_node.resume.snapshot import MAX_DATA_BYTES, Value
 from adpsgd_node.source.loop_data import Role
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.memory.plain_json import Encoder, decode
-from adpsgd_node.trainer.memory.snapshot import MAX_DATA_BYTES, Value
 
 COUNTERS = ("step", "epoch")
 """What a `ModelCheckpoint` monitors to keep the newest checkpoints instead of the best."""

@@ -21,9 +21,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
 
-from adpsgd_node.system.aside_file import Change, put_all_back
-from adpsgd_node.system.kept_files import KeptFiles
+from adpsgd_node.resume.files.aside_file import Change, put_all_back
+from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.system.patches import Patch
+
+_OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.")
 
 _LOCK_FILE = "script.lock"
 _STREAMS = ("/dev/std", "/dev/fd/", "/proc/", "/sys/")
@@ -189,7 +191,7 @@ def _named_path(target: Any, folder: int | None) -> str:
 def is_called_by_node() -> bool:
     """Return whether the trainer is on this thread's stack, as when it writes a checkpoint or the final model."""
     frame = inspect.currentframe()
-    while frame is not None and not str(frame.f_globals.get("__name__")).startswith("adpsgd_node.trainer."):
+    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_OF_NODE):
         frame = frame.f_back
     return frame is not None
 

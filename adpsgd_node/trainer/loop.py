@@ -29,6 +29,7 @@ from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, Pass
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
+from adpsgd_node.resume.script_memory import MemoryHost, Point, ScriptMemory
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
@@ -40,7 +41,6 @@ from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.hook import StepHooks
-from adpsgd_node.trainer.memory.script_memory import MemoryHost, Point, ScriptMemory
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states

@@ -5,7 +5,7 @@
 
     while not stop:        while not stop or HOLDS:
 
-Each way out of a loop that may train is rewritten. `trainer/memory` holds back only those that depend on a score, and
+Each way out of a loop that may train is rewritten. `resume` holds back only those that depend on a score, and
 then sets the variables back that they test.
 """
 

@@ -42,9 +42,9 @@ from adpsgd_node.errors import (
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.header import Command, TrainerState
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.system.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, FinalConsensus, Go, Ready, Saved

@@ -19,8 +19,8 @@ from adpsgd_node.core.joining.project_code import MAX_FILES, CodeDifference, Pro
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script, script_arguments, script_name
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
 from adpsgd_node.system.source_files import source_digests
-from adpsgd_node.system.written_files import SCRIPT_FOLDER, written_files
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.code import decode_imported, encode_imported

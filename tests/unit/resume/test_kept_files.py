@@ -16,12 +16,12 @@ import safetensors.torch
 import torch
 
 from adpsgd_node.checkpoint.run_folder import move_aside
-from adpsgd_node.system import aside_file
+from adpsgd_node.resume.files import aside_file
+from adpsgd_node.resume.files.kept_files import KeptFiles
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
 from adpsgd_node.system.file_watch import WATCHED, patch
-from adpsgd_node.system.kept_files import KeptFiles
-from adpsgd_node.system.written_files import SCRIPT_FOLDER, written_files
 
-as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.trainer.memory"})
+as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.resume"})
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ import shutil
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from adpsgd_node.resume.files.kept_files import BESIDE, is_cut_off, is_model, name_beside
+from adpsgd_node.resume.snapshot import Snapshot, Value
 from adpsgd_node.source.loop_data import Role
-from adpsgd_node.system.kept_files import BESIDE, is_cut_off, is_model, name_beside
-from adpsgd_node.trainer.memory.snapshot import Snapshot, Value
 
 MAX_STAMPS = 256
 """Most files whose size and time a snapshot has, besides those of the scores."""

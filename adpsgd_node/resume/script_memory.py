@@ -27,12 +27,10 @@ import safetensors.torch
 import torch
 
 from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.source.loop_data import LoopData, Role, Variable
-from adpsgd_node.system.aside_file import Change
-from adpsgd_node.system.file_watch import WATCHED, patch
-from adpsgd_node.system.kept_files import KeptFiles, is_model
-from adpsgd_node.trainer.memory import best_files
-from adpsgd_node.trainer.memory.snapshot import (
+from adpsgd_node.resume import best_files
+from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.kept_files import KeptFiles, is_model
+from adpsgd_node.resume.snapshot import (
     MAX_DATA_BYTES,
     SNAPSHOT_FILE,
     Snapshot,
@@ -40,7 +38,9 @@ from adpsgd_node.trainer.memory.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from adpsgd_node.trainer.memory.variables import LoopVariables
+from adpsgd_node.resume.variables import LoopVariables
+from adpsgd_node.source.loop_data import LoopData, Role, Variable
+from adpsgd_node.system.file_watch import WATCHED, patch
 from adpsgd_node.trainer.reporting.warning import inform, warn
 
 BUDGET, URGENT_BUDGET = (0.5, 0.005), (10.0, 0.05)

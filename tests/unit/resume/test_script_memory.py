@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from adpsgd_node.trainer.memory import script_memory, variables
+from adpsgd_node.resume import script_memory, variables
 from support.counted_script import counted_scripts
 
 HEAD = """

@@ -2,7 +2,7 @@
 
 A restarted script clears its folder again, and goes through the trained epochs with the run's present model. All its
 calls succeed, but each file that it had written while it trained is first set aside (`aside_file`). `file_watch`
-reports the calls, and `trainer/memory` decides when the files are put back.
+reports the calls, and `resume` decides when the files are put back.
 
 No failure here may end the training, so each becomes one of `problems`.
 """
@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import IO, Any
 
-from adpsgd_node.system.aside_file import AsideFile, Change, aside_files
-from adpsgd_node.system.written_files import MAX_FILES, WrittenFiles
+from adpsgd_node.resume.files.aside_file import AsideFile, Change, aside_files
+from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles
 
 BESIDE = "before-restart"
 """Is added to the name of an earlier file that is kept beside a new one."""

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.trainer.memory.plain_json import Encoder, NotPlainError, decode
+from adpsgd_node.resume.plain_json import Encoder, NotPlainError, decode
 
 CPU = torch.device("cpu")
 

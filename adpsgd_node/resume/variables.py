@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from adpsgd_node.resume.plain_json import Encoder, ModelAliasError, NotPlainError, decode
+from adpsgd_node.resume.snapshot import MAX_DATA_BYTES, Value
 from adpsgd_node.source.loop_data import CONTAINERS, LoopData, Role, Variable
 from adpsgd_node.source.places import Places
 from adpsgd_node.source.values import UNKNOWN
-from adpsgd_node.trainer.memory.plain_json import Encoder, ModelAliasError, NotPlainError, decode
-from adpsgd_node.trainer.memory.snapshot import MAX_DATA_BYTES, Value
 from adpsgd_node.trainer.search import has_weight, weight_shapes
 
 SET_UP_S = 3600.0
