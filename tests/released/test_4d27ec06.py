@@ -1,6 +1,6 @@
-"""A run that began under version 0.5.0 goes on from its files and beside its nodes, with counters and moving average.
+"""A run of version 0.5.0 or 0.6.0 goes on from its files and beside its nodes, with counters and moving average.
 
-`make_4d27ec06.py` has stored such a run, together with what that release trains when it goes on from it.
+`make_4d27ec06.py` and `make_2e446208.py` have stored such runs, with what each release trains when it goes on.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import asyncio
 import json
 import shutil
 from pathlib import Path
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -17,10 +18,10 @@ import torch
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
+from support import release_0_5, release_0_6
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
 from support.release_0_3 import steps_of
-from support.release_0_5 import STORED, start
 from support.released import LOAD_LIMIT_S, end_of, pages
 
 pytestmark = pytest.mark.timeout(400)
@@ -32,24 +33,31 @@ TOLERANCE = 1e-3
 """Of a run, by default: the relative distance below which two models count as equal."""
 
 
+@pytest.fixture(params=[release_0_5, release_0_6], ids=["0.5.0", "0.6.0"])
+def release(request: pytest.FixtureRequest) -> ModuleType:
+    return request.param
+
+
 @pytest.fixture
-def key(tmp_path: Path) -> Path:
+def key(release: ModuleType, tmp_path: Path) -> Path:
     """Return a copy of the stored key that only its owner can read; git does not keep that."""
-    copy = Path(shutil.copy(STORED / "run.key", tmp_path))
+    copy = Path(shutil.copy(release.STORED / "run.key", tmp_path))
     copy.chmod(0o600)
     return copy
 
 
-def test_its_join_token_is_read_and_written_alike() -> None:
-    text = (STORED / "token").read_text().strip()
+def test_its_join_token_is_read_and_written_alike(release: ModuleType) -> None:
+    text = (release.STORED / "token").read_text().strip()
     assert encode_token(decode_token(text, "the stored token")) == text
 
 
-async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_release(nodes: Nodes, key: Path) -> None:
-    output = Path(shutil.copytree(STORED / "stopped", nodes.folder / "a"))
-    node = start(nodes, "a", key)
+async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_release(
+    nodes: Nodes, release: ModuleType, key: Path
+) -> None:
+    output = Path(shutil.copytree(release.STORED / "stopped", nodes.folder / "a"))
+    node = release.start(nodes, "a", key)
     assert await end_of(node) == 0, node.text()
-    steps, expected = steps_of(node), json.loads((STORED / "after.json").read_text())
+    steps, expected = steps_of(node), json.loads((release.STORED / "after.json").read_text())
     assert steps[0]["updates"] == expected[0]["updates"], "the optimizer's state is lost"
     assert steps[0]["average"] == pytest.approx(expected[0]["average"]), "the moving average is lost"
     assert steps[0]["averaged"] == expected[0]["averaged"]
@@ -57,30 +65,34 @@ async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_rel
         assert ours["rows"] == theirs["rows"]
         assert abs(ours["counter"] - theirs["counter"]) <= LATE_STEPS
         assert ours["rate"] == pytest.approx(theirs["rate"], abs=LATE_STEPS * RATE_PER_STEP)
-    ours, theirs = (int(read_metadata(folder / MODEL_FILE)["steps"]) for folder in (output, STORED / "finished"))
+    ours, theirs = (
+        int(read_metadata(folder / MODEL_FILE)["steps"]) for folder in (output, release.STORED / "finished")
+    )
     assert abs(ours - theirs) <= 5 * LATE_STEPS
 
 
-async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, key: Path) -> None:
-    output = Path(shutil.copytree(STORED / "finished", nodes.folder / "a"))
-    node = start(nodes, "a", key)
+async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, release: ModuleType, key: Path) -> None:
+    output = Path(shutil.copytree(release.STORED / "finished", nodes.folder / "a"))
+    node = release.start(nodes, "a", key)
     assert await node.ended() == 0, node.text()
     assert f"(trained on {read_metadata(output / MODEL_FILE)['samples']} samples)" in node.text()
     assert not steps_of(node)
-    assert (output / MODEL_FILE).read_bytes() == (STORED / "finished" / MODEL_FILE).read_bytes()
+    assert (output / MODEL_FILE).read_bytes() == (release.STORED / "finished" / MODEL_FILE).read_bytes()
 
 
 @pytest.mark.parametrize(
     "first", [pytest.param("old", marks=pytest.mark.extended), pytest.param("new", marks=pytest.mark.slow)]
 )
-async def test_our_node_and_one_of_the_release_train_one_run(nodes: Nodes, key: Path, first: str) -> None:
+async def test_our_node_and_one_of_the_release_train_one_run(
+    nodes: Nodes, release: ModuleType, key: Path, first: str
+) -> None:
     gate, started = nodes.folder / "both-train", dict[str, NodeProcess]()
     for name in sorted(("old", "new"), key=lambda name: name != first):
         seeds = [(await node.up()).self_member.address for node in started.values()]
         words = f"--slow-until={gate}", "--step-s=0.01"
-        node = started[name] = start(nodes, name, key, *words, released=name == "old", seeds=seeds)
+        node = started[name] = release.start(nodes, name, key, *words, released=name == "old", seeds=seeds)
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
-    missing = set(json.loads((STORED / "pages.json").read_text()))
+    missing = set(json.loads((release.STORED / "pages.json").read_text()))
     address = (await started["new"].training()).http_address
     async with patiently(PATIENCE_S):
         while missing := missing - set(await pages(address)):  # some keys appear only after an exchange

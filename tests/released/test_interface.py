@@ -110,6 +110,11 @@ def test_the_example_of_a_configuration_file_of_version_0_5_is_read() -> None:
     assert (config.run, config.target.epochs) == ("resnet-march", 90)
 
 
+def test_the_configuration_file_for_kubernetes_of_version_0_6_is_read() -> None:
+    config = compose(NodeConfig, FOLDER / "written/2e446208/node.toml", {}, {})
+    assert (config.trainer.auto, config.target.stay) == (True, True)
+
+
 def run_alone(nodes: Nodes, script: Path) -> subprocess.CompletedProcess[str]:
     """Run a script with Python alone: `join` starts its daemon, which takes its options from the environment."""
     options = {"SAMPLES": "20000", "OUTPUT": str(nodes.folder / "out"), "LISTEN": "127.0.0.1:0", "HTTP": "127.0.0.1:0"}

@@ -16,7 +16,13 @@ STORED = SCRIPTS / "stored" / COMMIT
 
 
 def start(
-    nodes: Nodes, name: str, key: Path, *arguments: str, released: bool = False, seeds: Sequence[str] = ()
+    nodes: Nodes,
+    name: str,
+    key: Path,
+    *arguments: str,
+    released: bool = False,
+    seeds: Sequence[str] = (),
+    commit: str = COMMIT,
 ) -> NodeProcess:
     """Start a node whose output folder has the node's name. arguments: further ones for the script."""
     return nodes.start(
@@ -31,5 +37,5 @@ def start(
         script=[str(SCRIPTS / "averaged.py"), *arguments],
         seeds=seeds,
         run="stored",
-        environment={"PYTHONPATH": f"{released_program(COMMIT)}:{LEAN}"} if released else {},
+        environment={"PYTHONPATH": f"{released_program(commit)}:{LEAN}"} if released else {},
     )
