@@ -33,8 +33,8 @@ from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.auto.libraries import LIBRARIES
 from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.system.config_files import CONFIG_FILES
-from adpsgd_node.system.file_watch import WATCHED, watch_files
+from adpsgd_node.resume.files.config_files import CONFIG_FILES
+from adpsgd_node.resume.files.file_watch import WATCHED, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.patches import Patch
 

@@ -16,7 +16,7 @@ from adpsgd_node.auto import children
 from adpsgd_node.auto.original_code import patch_hasher, patch_numba
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.system import file_watch
+from adpsgd_node.resume.files import file_watch
 from adpsgd_node.system.patches import Patch
 
 _AUTO = str(Path(__file__).with_name("__main__.py"))

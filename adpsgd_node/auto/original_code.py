@@ -14,8 +14,8 @@ from contextvars import ContextVar
 from types import CodeType, ModuleType
 from typing import Any
 
+from adpsgd_node.resume.files.file_watch import unpatched
 from adpsgd_node.source.syntax import SOURCES
-from adpsgd_node.system.file_watch import unpatched
 from adpsgd_node.system.patches import Patch
 
 _hashing = ContextVar("hashing", default=False)

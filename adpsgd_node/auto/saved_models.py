@@ -17,7 +17,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from adpsgd_node.system.file_watch import WATCHED, is_called_by_node
+from adpsgd_node.resume.files.file_watch import WATCHED, is_called_by_node
 
 if TYPE_CHECKING:
     from torch import nn
@@ -52,7 +52,7 @@ class SavedModels:
         """Begin to note the saves of the model with which the script has joined."""
         from torch.nn.parameter import is_lazy
 
-        from adpsgd_node.trainer.search import weight_shapes
+        from adpsgd_node.resume.model_copy import weight_shapes
 
         self._node, self._pid = node, os.getpid()
         parameters = [one for one in model.parameters() if not is_lazy(one)]
@@ -63,7 +63,7 @@ class SavedModels:
         """Note that torch or safetensors has written `content` to a path, an open file or a buffer."""
         if (save := self._now(target)) is None:
             return
-        from adpsgd_node.trainer.search import has_weight
+        from adpsgd_node.resume.model_copy import has_weight
 
         if has_weight(content, self._shapes):
             self._in_memory = None if save.path else save

@@ -1,6 +1,8 @@
 """Give a restarted script back what it had made: its files, and the plain data of its loop.
 
 - `script_memory` decides when to take a snapshot, and when to put files and data back.
-- `variables` reads and sets the data of a plain loop, and `plain_json` converts it.
+- `variables` reads and sets the data of a plain loop, and `plain_json` converts it. `model_copy` recognizes
+  weights in that data.
 - `snapshot` is the stored file, and `best_files` finds the files that belong to a best score.
+- `files` watches the script's files, and undoes what a replay does to them.
 """

@@ -29,6 +29,7 @@ import torch
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume import best_files
 from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.kept_files import KeptFiles, is_model
 from adpsgd_node.resume.snapshot import (
     MAX_DATA_BYTES,
@@ -39,9 +40,8 @@ from adpsgd_node.resume.snapshot import (
     write_snapshot,
 )
 from adpsgd_node.resume.variables import LoopVariables
+from adpsgd_node.source.loop_code import OuterLoop
 from adpsgd_node.source.loop_data import LoopData, Role, Variable
-from adpsgd_node.system.file_watch import WATCHED, patch
-from adpsgd_node.trainer.reporting.warning import inform, warn
 
 BUDGET, URGENT_BUDGET = (0.5, 0.005), (10.0, 0.05)
 """Seconds that snapshots may take, and the part of the script's time beyond these; the second once the script has
@@ -82,6 +82,10 @@ class MemoryHost:
     is_leaving: Callable[[], bool]
     agree: Callable[[bool], bool]
     """Returns on each rank what rank 0 has passed."""
+    report_loop_end: Callable[[], None]
+    """Has the loop's driver call `loop_ended` if the script has left its loop."""
+    warn: Callable[[str], None]
+    inform: Callable[[str], None]
 
 
 class ScriptMemory:
@@ -99,7 +103,7 @@ class ScriptMemory:
         self._of_trainer: Callable[[], list[Value]] | None = None
         self._patience: dict[Variable, Any] = {}
         self._last, self._snapshots, self._spent_s, self._is_urgent = Snapshot(), 0, 0.0, False
-        self._is_returning = True
+        self._is_catching_up = True
         """Whether the script has yet to reach the fourth stage."""
         self._is_outside = self._has_finished = self._has_stepped = self._skips = False
         """`_is_outside`: whether the script has left its loop since its last step."""
@@ -119,7 +123,7 @@ class ScriptMemory:
         if earlier is None:
             self._undo.callback(setattr, WATCHED, "files", None)
         files.joined(leads=self._host.leads)
-        files.before_access, files.on_change = self._check_loop, self._on_change
+        files.before_access, files.on_change = self._before_file_access, self._on_change
         atexit.register(self._at_exit)
         return files
 
@@ -147,12 +151,12 @@ class ScriptMemory:
             return
         always |= host.header.save_state > self.request
         self.request, self.is_due = host.header.save_state, False
-        if files is None or not host.leads or self._is_returning or (self._has_finished and not self._of_trainer):
+        if files is None or not host.leads or self._is_catching_up or (self._has_finished and not self._of_trainer):
             return
         free_s, share = URGENT_BUDGET if self._is_urgent else BUDGET
         if not always and self._spent_s > free_s + share * (began_s - self._began_s):
             self.is_due = self._is_urgent
-        elif self._of_trainer is None and self._variables is not None and not self._is_in_loop():
+        elif self._of_trainer is None and self._variables is not None and not self._sees_variables():
             self.is_watching = True  # the next step shows the script's new loop
         else:
             with self._reading_script():
@@ -189,30 +193,33 @@ class ScriptMemory:
                 )
         self._report_problems()
 
-    # Returning
+    # Catching up
 
     def before_step(self, *, trains: bool, skips: bool) -> None:
-        """Go on to the stage that a step begins. skips: whether the run has trained this part, or has ended."""
+        """Restore the files and the data if this step is at the snapshot's point, and else keep protecting them.
+
+        trains: whether the step changes the model. skips: whether the run has trained this part, or has ended.
+        """
         files, point = self._files, self._host.point()
-        if self._thread[0] != os.getpid() or (self._has_finished and not self._is_returning):
+        if self._thread[0] != os.getpid() or (self._has_finished and not self._is_catching_up):
             return
         self._thread = os.getpid(), threading.get_ident()
-        if self._variables is not None and self._patience and self._is_in_loop():
+        if self._variables is not None and self._patience and self._sees_variables():
             self._variables.give_patience_back(self._patience)
         if not point.by_framework and (files is not None or skips):
-            self._read_loop(point, again=trains and not (self._is_returning or self._skips))
-        if files is not None and self._is_returning:
-            self._go_on(files, point, trains=trains, skips=skips)
-        self._is_returning &= files is not None
+            self._read_loop(point, again=trains and not (self._is_catching_up or self._skips))
+        if files is not None and self._is_catching_up:
+            self._restore_if_due(files, point, trains=trains, skips=skips)
+        self._is_catching_up &= files is not None
         self._patience = self._variables.patience() if self._variables and skips else {}
         self._is_outside, self._has_stepped, self._skips = False, True, skips
-        if trains and not self._is_returning:
+        if trains and not self._is_catching_up:
             self.remember()
-        self.is_watching = self._is_returning or skips
+        self.is_watching = self._is_catching_up or skips
 
     def _read_loop(self, point: Point, *, again: bool) -> None:
         known = self._variables
-        if again or known is None or known.data.counters != point.counters or not self._is_in_loop():
+        if again or known is None or known.data.counters != point.counters or not self._sees_variables():
             with self._reading_script():
                 data = LoopData(point.counters, by_epochs=point.epoch >= 0 and not point.counters)
                 self._variables = LoopVariables(data, self._host.model, self._began_s)
@@ -229,15 +236,15 @@ class ScriptMemory:
                 )
                 self._report_problems()
 
-    def _go_on(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
+    def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
         snapshot = self._awaited
         if snapshot is not None and snapshot.edits != self._host.edits and trains and not point.progress:
             files.accept()  # nothing is left of the earlier experiment's training
             self._last.values, self._awaited = snapshot.values, None
         elif snapshot is not None and self._has_reached(snapshot, point, trains=trains):
-            self._recall(files, snapshot, point)
+            self._restore(files, snapshot, point)
         if trains and self._awaited is None:
-            self._release(files)
+            self._end_catching_up(files)
         elif trains or self._is_outside:
             files.put_back()
         else:
@@ -259,14 +266,14 @@ class ScriptMemory:
         """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
         snapshot, point = self._awaited, self._host.point()
         if self._files is not None and snapshot is not None and 0 < snapshot.step < point.step:
-            self._recall(self._files, snapshot, point)
+            self._restore(self._files, snapshot, point)
 
     def before_training_pass(self) -> None:
         """Put the files back before the first batch that trains, as the script may log that batch before its step."""
         if self._files is not None and self._has_stepped:
             self._files.put_back()
 
-    def holds_back(self, file: str, line: int) -> bool:
+    def forbids_exit(self, file: str, line: int) -> bool:
         """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""
         if self._variables is None or self._host.is_leaving():
             return False
@@ -275,7 +282,7 @@ class ScriptMemory:
             return (file, line) in data.early_exits
         return self._skips and not self._has_finished and (file, line) in data.counted_exits
 
-    def _recall(self, files: KeptFiles, snapshot: Snapshot, point: Point) -> None:
+    def _restore(self, files: KeptFiles, snapshot: Snapshot, point: Point) -> None:
         """Give the script its files and its data back."""
         variables, self._awaited, self._last, self._patience = self._variables, None, snapshot, {}
         files.put_back()
@@ -322,10 +329,10 @@ class ScriptMemory:
             return "the script saves its models in another place at each start"
         return ""
 
-    def _release(self, files: KeptFiles) -> None:
-        """Enter the last stage."""
+    def _end_catching_up(self, files: KeptFiles) -> None:
+        """Put the files back, and stop protecting them: the script has caught up."""
         files.release()
-        self._is_returning, unsure, self._unsure = False, self._unsure, None
+        self._is_catching_up, unsure, self._unsure = False, self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables
         # If the script has skipped the epoch of that file, it has measured the missing score again.
@@ -348,45 +355,48 @@ class ScriptMemory:
 
     # Ending
 
-    def _is_in_loop(self) -> bool:
-        outer = None if self._variables is None else self._variables.data.outer
-        return outer is None or outer.is_running
+    @property
+    def outer_loop(self) -> OuterLoop | None:
+        """The loop whose variables are kept; None if its source cannot be read, or before the first step."""
+        return None if self._variables is None else self._variables.data.outer
 
-    def _check_loop(self) -> None:
-        """Notice that the script has left its loop, before it loads its best model, for example."""
-        if self._thread == (os.getpid(), threading.get_ident()) and not self._is_outside and not self._is_in_loop():
-            self._leave_loop(is_last=False)
+    def _sees_variables(self) -> bool:
+        """Return whether the frames that hold the loop's variables are on this thread's stack."""
+        return self.outer_loop is None or self.outer_loop.is_running
 
-    def left_loop(self, key: str, *, is_last: bool) -> None:
-        """Note that some loop of the script has ended. is_last: whether it is known that no training follows it."""
-        if self._variables is not None and (outer := self._variables.data.outer) and outer.key == key:
-            self._leave_loop(is_last=is_last)
+    def _before_file_access(self) -> None:
+        """Let the driver report the loop's end in time, as the script may be about to load its best model."""
+        if self._thread == (os.getpid(), threading.get_ident()) and not self._is_outside:
+            self._host.report_loop_end()
 
-    def _leave_loop(self, *, is_last: bool) -> None:
-        """Put the files back for the code after the training loop."""
-        if (files := self._files) is None or not self._is_returning:
+    def loop_ended(self, *, is_last: bool) -> None:
+        """Put the files back for the code after `outer_loop`. Only the loop's driver calls this.
+
+        is_last: whether it is known that no training follows.
+        """
+        if (files := self._files) is None or not self._is_catching_up:
             return
         self._is_outside = True
         files.put_back()
         if self._has_finished and (snapshot := self._awaited) is not None and (is_last or snapshot.epoch < 0):
-            self._recall(files, snapshot, self._host.point())
+            self._restore(files, snapshot, self._host.point())
         if self._has_finished and self._awaited is None:
-            self._release(files)
+            self._end_catching_up(files)
 
     def close(self, *, finished: bool) -> None:
         """Note that the node has detached. A script that still repeats its loop may go on writing false files."""
-        self._has_finished, self.is_watching = finished, self._is_returning
+        self._has_finished, self.is_watching = finished, self._is_catching_up
         if (files := self._files) is None:
             return
-        if self._is_returning and not finished and self._host.is_leaving():
+        if self._is_catching_up and not finished and self._host.is_leaving():
             files.put_back()
-        elif self._is_returning and finished and self._variables is not None and (self._awaited or self._last.writer):
+        elif self._is_catching_up and finished and self._variables is not None and (self._awaited or self._last.writer):
             self._is_outside = False
-            self._check_loop()
+            self._before_file_access()
         else:
             self._awaited = self._unsure = None
-            self._release(files)
-        if not self._is_returning:
+            self._end_catching_up(files)
+        if not self._is_catching_up:
             files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
             self._undo.close()
 
@@ -414,7 +424,9 @@ class ScriptMemory:
 
     def _report_values(self, snapshot: Snapshot, restored: list[Value], failed: list[Value]) -> None:
         if restored and self._host.leads:
-            inform(f"the script has its files back, and {', '.join(dict.fromkeys(one.name for one in restored))}")
+            self._host.inform(
+                f"the script has its files back, and {', '.join(dict.fromkeys(one.name for one in restored))}"
+            )
         lost = [one for one in snapshot.values if one.role == Role.HISTORY.value and (one.lost or one in failed)]
         if lost:
             reasons = ", ".join(f"`{one.name}` {one.lost or 'has another form than before'}" for one in lost)
@@ -428,11 +440,11 @@ class ScriptMemory:
             problem = self._files.problems.pop(0)
             if problem not in self._warned and len(self._warned) < MAX_WARNINGS:
                 self._warned.add(problem)
-                warn(problem)
+                self._host.warn(problem)
 
     def _warn(self, message: str) -> None:
         if self._host.leads:
-            warn(message)
+            self._host.warn(message)
 
 
 def _lost_best(snapshot: Snapshot) -> Value | None:

@@ -12,12 +12,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from adpsgd_node.resume.model_copy import has_weight, weight_shapes
 from adpsgd_node.resume.plain_json import Encoder, ModelAliasError, NotPlainError, decode
 from adpsgd_node.resume.snapshot import MAX_DATA_BYTES, Value
 from adpsgd_node.source.loop_data import CONTAINERS, LoopData, Role, Variable
 from adpsgd_node.source.places import Places
 from adpsgd_node.source.values import UNKNOWN
-from adpsgd_node.trainer.search import has_weight, weight_shapes
 
 SET_UP_S = 3600.0
 """How long before it joins a script may have read a clock."""

@@ -8,7 +8,5 @@ handle the differences, so that their callers need not:
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
 - `patches` lists each function that adpsgd-node replaces in a script's process.
-- `file_watch` replaces the functions by which a script uses files. `written_files` records which files it writes, and
-  `kept_files` protects these after a restart, each as an `aside_file`.
-- `config_files` finds a script's configuration, and `given_seeds` its generators without a seed.
+- `given_seeds` finds a script's generators without a seed.
 """

@@ -21,7 +21,7 @@ from adpsgd_node.config import trainer_fd, trainer_socket
 from adpsgd_node.errors import ConfigError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STACK_SIGNAL
-from adpsgd_node.system.config_files import CONFIG_FILES
+from adpsgd_node.resume.files.config_files import CONFIG_FILES
 from adpsgd_node.system.given_seeds import unseeded
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink

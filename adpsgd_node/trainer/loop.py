@@ -50,6 +50,7 @@ from adpsgd_node.trainer.reference import OwnBatch
 from adpsgd_node.trainer.reporting.script_log import mark_ended
 from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
+from adpsgd_node.trainer.reporting.warning import inform, warn
 from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
@@ -556,6 +557,9 @@ class Loop:
             relayed = host.source.relay(key, lambda: Batch(Kind.PADDING, (), answer))
             return answer if relayed is None else bool(relayed.reached)
 
+        def report_loop_end() -> None:
+            self.driver.report_loop_end()  # `drive_by` may have replaced the driver
+
         return MemoryHost(
             folder=Path(host.script_folder) if host.script_folder else None,
             model=self._training.model,
@@ -566,6 +570,9 @@ class Loop:
             point=point,
             is_leaving=lambda: self.is_leaving,
             agree=agree,
+            report_loop_end=report_loop_end,
+            warn=warn,
+            inform=inform,
         )
 
     def _rate_is_unproven(self) -> bool:

@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import dis
 import gc
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from itertools import islice
 from types import CodeType
 from typing import Any, TypeVar
-
-import torch
 
 from adpsgd_node.source.frames import frames, is_of_script
 
 MAX_CALLERS = 8
 """Most objects that `callers` returns."""
-MAX_OBJECTS, MAX_ITEMS = 20_000, 500
-"""Most objects that are searched for a weight in one value, and most items of each container among them."""
 
 T = TypeVar("T")
 
@@ -76,35 +72,6 @@ def name_of(thing: object, *, loop_variables: bool = False) -> str:
         names = (key for key, value in variables.items() if value is thing and key not in left_out)
         name = min(filter(str.isidentifier, names), key=lambda key: (len(key), key), default=name)
     return name
-
-
-def weight_shapes(model: torch.nn.Module) -> set[tuple[int, ...]]:
-    """Return the shapes by which `has_weight` recognizes a copy of this model."""
-    shapes = {tuple(one.shape) for one in model.parameters() if not torch.nn.parameter.is_lazy(one)}
-    return {shape for shape in shapes if len(shape) > 1} or shapes  # any list may be as long as a bias
-
-
-def has_weight(content: object, shapes: Collection[tuple[int, ...]]) -> bool:
-    """Return whether `content` has a tensor of one of these shapes, outside the state of an optimizer."""
-    found: list[Any] = [content]
-    for one in found:  # the list grows meanwhile, so this searches level by level
-        if isinstance(one, torch.Tensor):
-            shape = None if one.is_nested or torch.nn.parameter.is_lazy(one) else one.shape
-        elif type(one).__name__ == "TensorSpec":  # safetensors describes a tensor so, or in earlier versions by a dict
-            shape = one.shape
-        else:
-            shape = one.get("shape") if type(one) is dict else None
-        if isinstance(shape, list | tuple) and all(type(size) is int for size in shape) and tuple(shape) in shapes:
-            return True
-        if isinstance(one, torch.nn.Module):
-            inner: Any = one.parameters()
-        elif isinstance(one, list | tuple):
-            inner = one
-        else:
-            fields: Mapping[Any, Any] = one if isinstance(one, dict) else getattr(one, "__dict__", {})
-            inner = () if "param_groups" in fields else fields.values()
-        found += islice(inner, min(MAX_ITEMS, MAX_OBJECTS - len(found)))
-    return False
 
 
 def _loop_variables(code: CodeType) -> Iterator[str]:

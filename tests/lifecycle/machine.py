@@ -33,7 +33,8 @@ import adpsgd_node.trainer.attach as attach_module
 from adpsgd_node.daemon.lifecycle import script_runner
 from adpsgd_node.ids import Address
 from adpsgd_node.resume import script_memory
-from adpsgd_node.system import file_watch, linux
+from adpsgd_node.resume.files import file_watch
+from adpsgd_node.system import linux
 from lifecycle.clock import DescriptorClockLoop
 from lifecycle.strand import StrandPoll, strand_here
 from support.memory_net.fault import LinkFault

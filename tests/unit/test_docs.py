@@ -139,7 +139,7 @@ def _enforced_layers() -> Tree:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     whole, daemon = (contract["layers"] for contract in contracts if contract["type"] == "layers")
     layers: Tree = {}
-    for prefix, number, names in (("", "", whole), ("adpsgd_node.daemon.", "7.", daemon)):
+    for prefix, number, names in (("", "", whole), ("adpsgd_node.daemon.", "8.", daemon)):
         for layer, line in enumerate(reversed(names), 1):
             layers |= {_path(prefix + name): f"{number}{layer}" for name in line.split(" | ")}
     return layers

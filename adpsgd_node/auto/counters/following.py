@@ -208,7 +208,7 @@ class CounterDriver(EpochDriver):
     def holds_back(self, file: str, line: int) -> bool:
         """Answer `hooks.holds`."""
         loop = self.loop
-        return loop.memory.is_watching and self._in_trainer() and loop.memory.holds_back(file, line)
+        return loop.memory.is_watching and self._in_trainer() and loop.memory.forbids_exit(file, line)
 
     def counted(self) -> tuple[int, frozenset[str]]:
         names = frozenset(last_name(site.variable) for site in self._counters)
@@ -231,8 +231,8 @@ class CounterDriver(EpochDriver):
             self._dividing.close()
         if (is_last or key == self._final_loop) and loop.steps.detached and self._left_at is None:
             self._left_at = self._steps
-        if loop.memory.is_watching:
-            loop.memory.left_loop(key, is_last=is_last)
+        if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:
+            loop.memory.loop_ended(is_last=is_last)
 
     # Choosing the counters
 

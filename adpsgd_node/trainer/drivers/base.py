@@ -90,6 +90,11 @@ class BaseDriver(LoopDriver):
         run = self.loop.run()
         return run.extra > 0 and run.progress + run.extra >= READ_PART * run.target > 0
 
+    def report_loop_end(self) -> None:
+        memory = self.loop.memory
+        if memory.outer_loop is not None and not memory.outer_loop.is_running:
+            memory.loop_ended(is_last=False)
+
     def loop_ended(self) -> None:
         if self.has_read_its_stream() and not self.loop.run().ended:
             self.loop.host.vote_to_end()

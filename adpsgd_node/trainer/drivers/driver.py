@@ -114,6 +114,10 @@ class LoopDriver(abc.ABC):
         return False
 
     @abc.abstractmethod
+    def report_loop_end(self) -> None:
+        """Tell the loop's `ScriptMemory` if the script has left its loop, which no call of the script may show."""
+
+    @abc.abstractmethod
     def loop_ended(self) -> None:
         """Note that the node is about to finish, by `finish` or at the script's own request."""
 

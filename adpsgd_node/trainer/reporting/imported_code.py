@@ -15,7 +15,7 @@ from adpsgd_node.core.joining.project_code import (
     is_valid_path,
     public_version,
 )
-from adpsgd_node.system.config_files import CONFIG_FILES
+from adpsgd_node.resume.files.config_files import CONFIG_FILES
 from adpsgd_node.system.source_files import is_command, is_installed, source_digests
 
 

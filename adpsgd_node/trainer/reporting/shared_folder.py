@@ -18,7 +18,7 @@ import sys
 import time
 import zlib
 
-from adpsgd_node.system.file_watch import WATCHED
+from adpsgd_node.resume.files.file_watch import WATCHED
 from adpsgd_node.system.source_files import is_installed
 from adpsgd_node.trainer.reporting.warning import warn
 

@@ -11,8 +11,8 @@ from datasets.utils import _dill
 from torch import serialization
 
 from adpsgd_node.auto.original_code import patch_hasher, patch_numba
+from adpsgd_node.resume.files.file_watch import patch
 from adpsgd_node.source.syntax import SOURCES
-from adpsgd_node.system.file_watch import patch
 
 SOURCE = b"""
 def words(text):

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from adpsgd_node.auto import saved_models
+from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.kept_files import KeptFiles
-from adpsgd_node.system.file_watch import WATCHED, patch
 from adpsgd_node.trainer.reporting import warning
 
 

@@ -17,11 +17,11 @@ import torch
 
 from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.resume.files import aside_file
+from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
-from adpsgd_node.system.file_watch import WATCHED, patch
 
-as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.resume"})
+as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.resume.test"})
 
 
 @pytest.fixture

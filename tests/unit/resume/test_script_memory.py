@@ -134,7 +134,7 @@ class Desk:
     def __init__(self, patch: pytest.MonkeyPatch, folder: Path) -> None:
         self.warnings: list[str] = []
         self._patch, self._folder, self._numbers = patch, folder, itertools.count()
-        patch.setattr(script_memory, "warn", self.warnings.append)
+        patch.setattr("adpsgd_node.trainer.loop.warn", self.warnings.append)
         patch.setattr(script_memory, "BUDGET", (math.inf, 0))
         self.clear()
 

@@ -191,9 +191,11 @@ def _named_path(target: Any, folder: int | None) -> str:
 def is_called_by_node() -> bool:
     """Return whether the trainer is on this thread's stack, as when it writes a checkpoint or the final model."""
     frame = inspect.currentframe()
-    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_OF_NODE):
+    while frame is not None:
+        if (module := str(frame.f_globals.get("__name__"))).startswith(_OF_NODE) and module != __name__:
+            return True
         frame = frame.f_back
-    return frame is not None
+    return False
 
 
 class _Patch:

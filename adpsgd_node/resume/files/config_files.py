@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Collection, Iterator
 
-from adpsgd_node.system.file_watch import WATCHED, patch
+from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.system.source_files import is_installed
 
 MAX_CONFIG_FILES = 64

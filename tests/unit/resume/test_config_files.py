@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from adpsgd_node.system.config_files import MAX_CONFIG_BYTES, MAX_CONFIG_FILES, ConfigFiles
+from adpsgd_node.resume.files.config_files import MAX_CONFIG_BYTES, MAX_CONFIG_FILES, ConfigFiles
 
 
 def found(tmp_path, contents: dict[str, bytes], written: tuple[str, ...] = ()) -> set[str]:
@@ -45,7 +45,7 @@ def test_a_file_that_another_process_writes_for_the_script_is_no_configuration(t
     os.utime(tmp_path / "from_another_time_zone.json", (time.time() + 3600,) * 2)
     script = """
 import glob, subprocess
-from adpsgd_node.system.config_files import CONFIG_FILES
+from adpsgd_node.resume.files.config_files import CONFIG_FILES
 CONFIG_FILES.watch()
 subprocess.run("sleep 0.05; date > started.txt", shell=True)  # the clock of files lags by some milliseconds
 for name in glob.glob("*"):
