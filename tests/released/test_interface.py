@@ -111,7 +111,7 @@ def test_the_example_of_a_configuration_file_of_version_0_5_is_read() -> None:
 
 
 def test_the_configuration_file_for_kubernetes_of_version_0_6_is_read() -> None:
-    config = compose(NodeConfig, FOLDER / "written/2e446208/node.toml", {}, {})
+    config = compose(NodeConfig, FOLDER / "written/2e446208/node.toml", {}, {"ADPSGD_INSECURE": "true"})
     assert (config.trainer.auto, config.target.stay) == (True, True)
 
 
