@@ -31,6 +31,7 @@ from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_memory import COUNTERS, keep_callbacks
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
 from adpsgd_node.integrations.own_folder import own_folder
+from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
@@ -44,6 +45,19 @@ _CHECKPOINT = "run-best.ckpt"
 """Name of the Lightning checkpoint in which the run's best model is saved."""
 _EVENTS = ("on_train_epoch_end", "on_validation_end")
 """Events at which early stopping checks its metric."""
+_INTERNALS = (
+    "val_check_batch",
+    "fit_loop._combined_loader.flattened",
+    "fit_loop._data_fetcher",
+    "fit_loop.max_batches",
+    "fit_loop.max_epochs",
+    "fit_loop.min_epochs",
+    "fit_loop.epoch_loop.max_steps",
+    "fit_loop.epoch_loop.min_steps",
+    "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop.batch_progress.is_last_batch",
+)
+"""What the callback reads or writes in each Trainer."""
 _ADVICE = (
     "To end with the run's best model on all nodes, write `from adpsgd_node.integrations.lightning import "
     "AdpsgdCallback`, and add `AdpsgdCallback(load_best_model_at_end=True)` to the Trainer's callbacks"
@@ -84,6 +98,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Join the run, and make data, schedules and the Trainer's end those of the run."""
+        _check_internals(trainer, load_best=self._load_best)
         loader = trainer.fit_loop._combined_loader.flattened[0]
         strategies = package_of(trainer).strategies
         supported = strategies.DDPStrategy, strategies.ModelParallelStrategy
@@ -249,6 +264,21 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         if isinstance(trainer.val_check_interval, float):
             self._val_check_batch, trainer.val_check_batch = trainer.val_check_batch, math.inf
+
+
+def _check_internals(trainer: Any, *, load_best: bool) -> None:
+    """Raise `ConfigError` before the first step if Lightning lacks a name that this Trainer's training will need."""
+    needed = [first_lacking(trainer, *_INTERNALS)]
+    if callbacks_of(trainer, "EarlyStopping"):
+        needed.append(first_lacking(trainer, "fit_loop._can_stop_early"))
+    if not trainer.lightning_module.automatic_optimization:
+        needed.append(first_lacking(trainer, "fit_loop.epoch_loop._batches_that_stepped"))
+    of_swa = "_max_epochs", "_latest_update_epoch", "_model_contains_batch_norm"
+    needed += [first_lacking(averaging, *of_swa) for averaging in callbacks_of(trainer, "StochasticWeightAveraging")]
+    if load_best:
+        needed += [first_lacking(averaging, "_swap_models") for averaging in callbacks_of(trainer, "WeightAveraging")]
+    if lacking := next(filter(None, needed), ""):
+        raise ConfigError(f"adpsgd-node cannot follow this Trainer: {lacking}")
 
 
 def _whole_loss(trainer: Any, loss: torch.Tensor) -> torch.Tensor | None:

@@ -10,10 +10,20 @@ from typing import Any
 
 from adpsgd_node.integrations.divided import Accumulation, StepLimit
 from adpsgd_node.integrations.lightning_package import callbacks_of
+from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.weighted_backward import backward_weight
+
+_INTERNALS = (
+    "_skip_backward",
+    "epoch_loop._batches_that_stepped",
+    "epoch_loop.automatic_optimization.run",
+    "epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.ready",
+    "epoch_loop.automatic_optimization.optim_progress.optimizer.step.current.completed",
+)
+"""What dividing needs of a Trainer's `fit_loop`."""
 
 
 class DividedFit:
@@ -77,7 +87,10 @@ def divide_fit(trainer: Any, loop: Loop) -> DividedFit | None:
     if callbacks_of(trainer, "GradientAccumulationScheduler"):
         loop.division.decline("a GradientAccumulationScheduler changes the number of micro-batches")
     elif loop.division.is_on and trainer.accumulate_grad_batches > 1:
-        if not trainer.strategy.handles_gradient_accumulation:
+        if trainer.strategy.handles_gradient_accumulation:
+            loop.division.decline(f"{type(trainer.strategy).__name__} counts the micro-batches itself")
+        elif lacking := first_lacking(trainer.fit_loop, *_INTERNALS):
+            loop.division.decline(lacking)
+        else:
             return DividedFit(trainer, loop)
-        loop.division.decline(f"{type(trainer.strategy).__name__} counts the micro-batches itself")
     return None

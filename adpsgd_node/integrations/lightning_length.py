@@ -15,6 +15,7 @@ from typing import Any
 
 from adpsgd_node.integrations.common import OwnSteps, ScriptLimit, follow_fraction
 from adpsgd_node.integrations.lightning_package import package_of
+from adpsgd_node.system.library_names import lacking_behind
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.rate.schedule import RunSteps, catch_up, fit_length, follow, has_own_factors, run_steps
 from adpsgd_node.trainer.reporting.warning import warn
@@ -201,8 +202,8 @@ class RunLength:
         except Exception as error:  # a user's method may raise anything when called twice
             warn(
                 "configure_optimizers() failed when called again to create the learning-rate schedules for the "
-                f"length of the run: {error!r}. Training goes on with the schedules of the first call, stretched to "
-                "the length of the run"
+                f"length of the run: {lacking_behind(error) or repr(error)}. Training goes on with the schedules of "
+                "the first call, stretched to the length of the run"
             )
             return None
         finally:

@@ -19,6 +19,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.library_names import TESTED
 from adpsgd_node.system.patches import Patch
 
 
@@ -73,6 +74,6 @@ def _cells_of(kind: type[Optimizer]) -> list[CellType]:
     if not cells:
         raise ConfigError(
             f"adpsgd-node cannot skip a step of {kind.__name__} with torch {torch.__version__}, which calls the hooks "
-            "of a step in an unknown way: upgrade adpsgd-node, or install an earlier torch"
+            f"of a step in an unknown way: upgrade adpsgd-node, or install the tested torch=={TESTED['torch']}"
         )
     return cells

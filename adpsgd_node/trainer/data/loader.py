@@ -24,6 +24,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, IterData
 
 from adpsgd_node.core.loop.passes import PassForm
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
@@ -61,12 +62,21 @@ def index_sampler(loader: DataLoader[Any]) -> Any:
 def indexed_by(loader: DataLoader[Any], indices: Iterator[Any]) -> Iterator[None]:
     """Make a pass that begins in this block take its batches from `indices` instead of the loader's sampler."""
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    own, loader._iterator = getattr(loader, name), None  # persistent workers keep the sampler that they began with
+    own = getattr(loader, name)
+    _end_workers(loader)
     vars(loader)[name] = indices
     try:
         yield
     finally:
-        vars(loader)[name], loader._iterator = own, None
+        vars(loader)[name] = own
+        _end_workers(loader)
+
+
+def _end_workers(loader: DataLoader[Any]) -> None:
+    """End persistent workers, which keep the sampler or stream that they began with. Raises `ConfigError`."""
+    if loader.persistent_workers and (lacking := first_lacking(loader, "_iterator")):
+        raise ConfigError(f"adpsgd-node cannot share the data of a loader with persistent_workers=True: {lacking}")
+    loader._iterator = None
 
 
 def forget_position(loader: Any) -> None:
@@ -135,7 +145,7 @@ class AssignedLoader:
             self._batches = AssignedBatches(index_sampler(loader), self)
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
             object.__setattr__(loader, name, self._batches)  # DataLoader's own `__setattr__` forbids this
-            loader._iterator = None  # persistent workers would keep the earlier sampler
+            _end_workers(loader)
         loop.add_data(0 if self._batches is None else self.order().size)
 
     def __reduce__(self) -> Any:
@@ -217,7 +227,8 @@ class AssignedLoader:
             if hasattr(loader, "in_order"):  # batches are counted in the order in which they were drawn
                 replaced["in_order"] = True  # type: ignore[assignment]
         if reads_shard != self._reads_shard:
-            self._reads_shard, loader._iterator = reads_shard, None  # persistent workers have a copy of the stream
+            self._reads_shard = reads_shard
+            _end_workers(loader)
         for name, value in replaced.items():
             changed.callback(object.__setattr__, loader, name, getattr(loader, name))
             object.__setattr__(loader, name, value)
