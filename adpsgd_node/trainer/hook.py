@@ -14,6 +14,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.system.library_names import lacks
 from adpsgd_node.trainer.no_op_step import NoOpStep
 from adpsgd_node.trainer.skipped_steps import SkippedSteps
 
@@ -184,6 +185,7 @@ class StepHooks:
         check_optimizer: Callable[[torch.optim.Optimizer], None] | None = None,
         count_skipped: bool = False,
         scalers: Sequence[Scaler] = (),
+        watch_closure: Callable[[tuple[Any, ...], dict[str, Any]], Any] = lambda *_: None,
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
@@ -196,6 +198,7 @@ class StepHooks:
             ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
             steps.
         scalers: each runs innermost around its optimizer's step, so that the callbacks see the unscaled rates.
+        watch_closure: gets the arguments of a step that has any and is no no-op. Returns other arguments, or None.
         """
         self._round = StepCounter(len(optimizers), counted_index) if len(optimizers) > 1 else None
         """None for a single optimizer, whose every step is a round."""
@@ -206,6 +209,7 @@ class StepHooks:
         self._skipped = skipped
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
+        self._watch_closure = watch_closure
         self._stepping = self._no_op = False
         self._rates = StepOptions()
         """The learning rates that were set to 0 for the no-op step under way."""
@@ -267,6 +271,8 @@ class StepHooks:
                 self._zero_rates(optimizer)
                 # A closure may read or set the rate.
                 changed = around_closure(given, named, self._rates.restore, lambda: self._zero_rates(optimizer))
+            elif named or given[1:]:
+                changed = self._watch_closure(given, named)
             return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
 
         return on_pre_step
@@ -352,6 +358,8 @@ def _unwrapped(candidate: Any) -> torch.optim.Optimizer:
     inner = getattr(candidate, "optimizer", None)
     if isinstance(inner, torch.optim.Optimizer) and inner is not candidate:
         return _unwrapped(inner)
+    if type(candidate).__module__.startswith("torch.optim.") and isinstance(candidate, torch.optim.Optimizer):
+        raise ConfigError(f"adpsgd-node cannot follow an optimizer: {lacks('torch', '_optimizer_step_pre_hooks')}")
     raise ConfigError(
         f"join() was given a {type(candidate).__name__} as optimizer: pass a torch.optim.Optimizer, or a list of them"
     )

@@ -555,6 +555,7 @@ class Node:
             check_optimizer=self._guard.check,
             count_skipped=group is not None,
             scalers=self._rate.scalers,
+            watch_closure=self._loop.own_batch.divided.watch_closure,
         )
 
     def _finish(self) -> Result:

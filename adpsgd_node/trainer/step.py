@@ -149,7 +149,7 @@ class Step:
         if self._is_timed:
             self._timed_s -= self._bookkeeping_clock()
         if loop.steps.accumulation > 1:
-            loop.own_batch.divided.after_step(self._ended_at)
+            loop.own_batch.divided.after_step()
         # Read before `end_step`, in which the script may change its part, and so the weight.
         weight = header.sample_weight if header.weight else 1.0
         if header.weighs_samples:
@@ -195,8 +195,8 @@ class Step:
         self._is_timed = not step % TIMED_STEPS
 
     def _bookkeeping_clock(self) -> float:
-        """Return the thread's processor time, without that for deltas and publishing."""
-        return time.thread_time() - self._header.hooks_s
+        """Return the thread's processor time, without that for deltas, publishing and waiting for the device."""
+        return time.thread_time() - self._header.hooks_s - self.loop.own_batch.divided.waited_s
 
     def _publish(self, step: int, samples: int) -> None:
         """Hand the parameters to the daemon, as those after so many steps and samples."""

@@ -33,6 +33,8 @@ def is_adaptive(optimizer: Optimizer) -> bool:
 
     An optimizer that combines two methods, such as Muon and AdamW, may have its options only in its groups.
     """
+    if _kernel_of(optimizer) in ("momentum", "lars"):
+        return False
     for names in (optimizer.defaults, *optimizer.param_groups, *islice(optimizer.state.values(), 1)):
         if isinstance(names, dict) and not _OF_ADAPTIVE.isdisjoint(names):
             return True
@@ -41,7 +43,12 @@ def is_adaptive(optimizer: Optimizer) -> bool:
 
 def is_known(optimizer: Optimizer) -> bool:
     """Return whether `core.gain` has a fixed factor for an optimizer. It has none for LBFGS, for example."""
-    return is_adaptive(optimizer) or isinstance(optimizer, torch.optim.SGD)
+    return is_adaptive(optimizer) or isinstance(optimizer, torch.optim.SGD) or _kernel_of(optimizer) == "momentum"
+
+
+def _kernel_of(optimizer: Optimizer) -> object:
+    """Return the update that an optimizer of bitsandbytes runs, or None. Even its SGD has `betas` and `eps`."""
+    return vars(optimizer).get("optimizer_name")
 
 
 def first_scalable(optimizers: Sequence[Optimizer]) -> Optimizer | None:
@@ -60,6 +67,8 @@ def _decays_by_rate(optimizer: Optimizer, group: dict[str, Any]) -> bool:
     for option in _DECOUPLING:
         if option in group:
             return bool(group[option])
+    if _kernel_of(optimizer) == "momentum":
+        return False
     names = [kind.__name__ for kind in type(optimizer).__mro__]
     return any("AdamW" in name or "SGDW" in name for name in names) or _WITH_PENALTY.isdisjoint(names)
 

@@ -1,5 +1,7 @@
 """Rates, samples and schedules of divided steps."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -8,11 +10,14 @@ from adpsgd_node.core.loop.passes import Ledger, Passes, Run
 from adpsgd_node.core.loop.scheduler_calls import AHEAD_STEPS, SchedulerCalls
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
 from adpsgd_node.trainer.checkpoint.state import capture, restore
+from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.late_start import MakeUp
 from adpsgd_node.trainer.moments import load_moments
 from adpsgd_node.trainer.ranks.group import new_view
-from adpsgd_node.trainer.rate import moments_size
+from adpsgd_node.trainer.rate import moments_size, optimizer_time
 from adpsgd_node.trainer.rate.divided import DividedRate
+from adpsgd_node.trainer.rate.scaled_rate import is_adaptive, is_known
+from support.fake_cuda import FakeCuda
 
 
 def new_steps():
@@ -79,6 +84,66 @@ def test_a_late_node_takes_the_size_of_the_moments_with_them(tmp_path, stated, s
 def test_sgd_keeps_whole_steps_if_the_script_clips_its_parts(capsys):
     assert train(torch.optim.SGD, [2] * 8, clips=True)[1].keeps_whole
     assert capsys.readouterr().err.count("clipping") == 1
+
+
+def hooked(optimizer):
+    """Have an optimizer make steps with 2 of 8 micro-batches, and return its header."""
+    steps, header = new_steps(), new_view()
+    steps.divide(2, 8)
+    rate = DividedRate([optimizer], steps, header, header)
+    StepHooks([optimizer], rate.before_step, rate.after_step, watch_closure=rate.watch_closure)
+    return header
+
+
+@pytest.mark.parametrize("clips", [False, True])
+def test_clipping_is_read_after_the_closure(clips):
+    weights = torch.zeros(9, requires_grad=True)
+    header = hooked(optimizer := torch.optim.SGD([weights]))
+
+    def closure():
+        weights.grad += 1 + weights.detach().abs() * 100
+        if clips:
+            torch.nn.utils.clip_grad_norm_([weights], 1.0)
+
+    for _ in range(8):
+        weights.grad = torch.ones(9)  # equal norms, as if they were clipped
+        optimizer.step(closure=closure)
+    assert header.keeps_whole == clips
+
+
+@pytest.mark.parametrize("on_device", [False, True])
+def test_the_optimizers_time_has_neither_its_closure_nor_its_wait_for_queued_work(monkeypatch, on_device):
+    host, device = SimpleNamespace(now_ms=0.0), FakeCuda()
+    monkeypatch.setattr(optimizer_time, "time", SimpleNamespace(monotonic=lambda: host.now_ms / 1000))
+    monkeypatch.setattr(optimizer_time, "has_streams", lambda _: on_device)
+    monkeypatch.setattr(torch, "get_device_module", lambda _: device.module)
+
+    def compute(milliseconds=50):
+        device.now_ms += milliseconds
+        host.now_ms += 1 if on_device else milliseconds
+
+    class Waiting(torch.optim.SGD):
+        def step(self, closure):
+            closure()
+            compute(20)
+            host.now_ms = device.now_ms
+
+    header = hooked(optimizer := Waiting([torch.zeros(1, requires_grad=True)]))
+    for _ in range(1 + optimizer_time.TIMED_STEPS):
+        compute()
+        optimizer.step(compute)
+    assert header.optimizer_time == pytest.approx(20 / (8 * 50))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "adaptive", "known"), [("SGD8bit", False, True), ("LARS8bit", False, False), ("RMSprop8bit", True, True)]
+)
+def test_the_optimizers_of_bitsandbytes_are_told_apart_although_all_have_betas(name, adaptive, known):
+    import bitsandbytes
+
+    optimizer = getattr(bitsandbytes.optim, name)([torch.zeros(1, requires_grad=True)], lr=0.1, momentum=0.9)
+    assert (is_adaptive(optimizer), is_known(optimizer)) == (adaptive, known)
 
 
 def test_an_optimizer_of_an_unknown_kind_keeps_whole_steps(capsys):
