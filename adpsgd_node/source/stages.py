@@ -4,12 +4,27 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
+import sys
+from collections import ChainMap, Counter
 from collections.abc import Iterator, Sequence
-from types import FunctionType
+from dataclasses import dataclass
+from pathlib import Path
+from types import FunctionType, MethodType
+from typing import Any, NamedTuple
 
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.syntax import SOURCES, Function, called_name, function_at, is_at_header, tree_of, walk
-from adpsgd_node.source.values import UNKNOWN, Namespace, is_optimizer, is_own, outer_variables, unwrapped, value_of
+from adpsgd_node.source.values import (
+    UNKNOWN,
+    Namespace,
+    attributes_of,
+    is_optimizer,
+    is_own,
+    outer_variables,
+    unwrapped,
+    value_of,
+)
 
 _COMPREHENSION = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 
@@ -47,33 +62,57 @@ def begins_again(running: Running) -> bool:
     return (iterates and bool(loops)) or any(called_name(one) == "iter" for one in _calls([*loops, *handlers]))
 
 
+@dataclass(frozen=True)
+class _Instance:
+    """Stands for an object that the script has yet to create."""
+
+    of_class: type
+
+
+class _Defined(NamedTuple):
+    """A function in the project's source."""
+
+    function: Function
+    file: str
+    is_attribute: bool
+    """Whether an object may have it: it is a method or an inner function, or is stored, as by `self.fit = fit`."""
+
+
 class _Search:
-    """Looks for training in statements that have not run yet. A call that cannot be resolved is judged by its name."""
+    """Looks for training in statements that have not run yet.
+
+    A call that cannot be resolved may run each of the project's functions that such a call can reach, as a target that
+    leaves out a stage would cut the training short.
+    """
 
     def __init__(self, frames: Sequence[Running]) -> None:
         self._running = {one.scope.node for one in frames}
         self.callers: set[ast.AST] = set()
         """The functions that are still running when the statements run."""
-        self._seen: set[tuple[Function, bool]] = set()
+        self._seen: set[tuple[Function, bool, frozenset[type]]] = set()
+        """The functions that were searched, with the classes of their new objects, whose methods differ."""
 
     def trains(self, statements: Sequence[ast.stmt], namespace: Namespace, *, in_loop: bool) -> bool:
         """Return whether statements call a function that is training, or step an optimizer in a loop.
 
         A single step after the training loop only uses up the gradients that the loop has accumulated.
         """
+        namespace = _with_later_names(statements, namespace)
         looped = set(_calls([one for one in walk(statements) if isinstance(one, ast.For | ast.While | _COMPREHENSION)]))
         has_backward = any(called_name(one) == "backward" for one in _calls(statements))
         for call in _calls(statements):
             repeats = in_loop or call in looped
             if repeats and isinstance(call.func, ast.Attribute) and call.func.attr == "step":
                 owner, *given = (value_of(one, namespace) for one in (call.func.value, *call.args))
-                if any(map(is_optimizer, [owner, *given])) or (owner is UNKNOWN and (has_backward or not given)):
+                is_unknown = owner is UNKNOWN or type(owner) is _Instance
+                if any(map(is_optimizer, [owner, *given])) or (is_unknown and (has_backward or not given)):
                     return True
             for function, inner in _functions(call, namespace, self.callers):
                 if function in self._running:
                     return True
-                if inner is not None and (function, repeats) not in self._seen:
-                    self._seen.add((function, repeats))
+                classes = frozenset(value.of_class for value in (inner or {}).values() if type(value) is _Instance)
+                if inner is not None and (function, repeats, classes) not in self._seen:
+                    self._seen.add((function, repeats, classes))
                     if self.trains(function.body, inner, in_loop=repeats):
                         return True
         return False
@@ -90,25 +129,68 @@ def _functions(
 
     One of its own `callers` is passed on only to be inspected, as for its arguments: running it would be a recursion.
     """
-    given = [value_of(one, namespace) for one in call.args]
-    if (called := value_of(call.func, namespace)) is UNKNOWN and not _may_set_mode(call):
-        yield from ((one, {}) for one in _functions_in(tuple(SOURCES)).get(called_name(call), ()))
-    for one in (called, *filter(is_own, given)):
+    given = [_value(argument, namespace) for argument in call.args]
+    named = {keyword.arg: _value(keyword.value, namespace) for keyword in call.keywords if keyword.arg}
+    if (called := _value(call.func, namespace)) is UNKNOWN:
+        yield from _reachable(call)
+    for one in (called, *filter(is_own, [*given, *named.values()])):
         function, bound, _ = unwrapped(one)
         if type(function) is FunctionType and (source := function_at(function.__code__)) is not None:
             if one is not called and source in callers:
                 continue
             names = function.__code__.co_varnames
             own = dict.fromkeys(names, UNKNOWN) | dict(zip(names, [*bound, *given] * (one is called), strict=False))
+            own |= {name: value for name, value in named.items() if one is called and name in own}
             yield source, outer_variables(function).new_child(own) if is_own(function) else None
 
 
-def _may_set_mode(call: ast.Call) -> bool:
-    """Return whether a call looks like torch's `model.train()`, and no method of the project can be meant."""
-    methods = (one for one in _functions_in(tuple(SOURCES)).get("train", ()) if one.col_offset)
-    return (
-        isinstance(call.func, ast.Attribute) and call.func.attr == "train" and len(call.args) < 2 and not any(methods)
-    )
+def _reachable(call: ast.Call) -> Iterator[tuple[Function, Namespace]]:
+    """Yield the project's functions that an unresolved call may run, each with the modules that it sees.
+
+    `thing.run()` does not run a plain function `run`, unless `thing` is that function's module.
+    """
+    owner = ast.unparse(call.func.value).rpartition(".")[2] if isinstance(call.func, ast.Attribute) else None
+    for function, file, is_attribute in _functions_in(tuple(SOURCES)).get(called_name(call), ()):
+        if owner is None or is_attribute or owner in Path(file).with_suffix("").parts[-2:]:
+            arguments = {node.arg: UNKNOWN for node in ast.walk(function.args) if isinstance(node, ast.arg)}
+            yield function, _imported(getattr(tree_of(file), "body", [])) | arguments
+
+
+def _value(expression: ast.expr, namespace: Namespace) -> Any:
+    """Like `value_of`, but also find the objects that calls of classes will create, and their methods."""
+    match expression:
+        case ast.Call(called) if issubclass(type(kind := value_of(called, namespace)), type) and kind is not super:
+            return _Instance(kind)
+        case ast.Attribute(owner, name) if type(instance := _value(owner, namespace)) is _Instance:
+            method = inspect.getattr_static(instance.of_class, name, None)
+            return MethodType(method, instance) if type(method) is FunctionType else UNKNOWN
+    return value_of(expression, namespace)
+
+
+def _with_later_names(statements: Sequence[ast.stmt], namespace: Namespace) -> Namespace:
+    """Add what these statements import, and the new objects that they assign to a variable once."""
+    nodes = list(walk(statements))
+    stores = Counter(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+    later = ChainMap(_imported(statements), dict(namespace))
+    for node in nodes:
+        match node:
+            case ast.Assign([ast.Name(name)], value) if stores[name] == 1 and later.get(name, UNKNOWN) is UNKNOWN:
+                later[name] = instance if type(instance := _value(value, later)) is _Instance else UNKNOWN
+    return later
+
+
+def _imported(statements: Sequence[ast.stmt]) -> dict[str, Any]:
+    """Return the values that the imports among these statements bind, as far as their modules are loaded."""
+    found: dict[str, Any] = {}
+    for node in walk(statements):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                module = alias.name if alias.asname else alias.name.partition(".")[0]
+                found[alias.asname or module] = sys.modules.get(module, UNKNOWN)
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            values = attributes_of(sys.modules.get(node.module or ""))
+            found |= {alias.asname or alias.name: values.get(alias.name, UNKNOWN) for alias in node.names}
+    return found
 
 
 def _calls(nodes: Sequence[ast.AST]) -> list[ast.Call]:
@@ -132,10 +214,15 @@ def _following(statements: Sequence[ast.stmt], line: int) -> list[ast.stmt]:
 
 
 @functools.lru_cache(maxsize=1)
-def _functions_in(files: tuple[str, ...]) -> dict[str, list[Function]]:
+def _functions_in(files: tuple[str, ...]) -> dict[str, list[_Defined]]:
     """Return the functions in these files by name."""
-    found: dict[str, list[Function]] = {}
-    for node in (node for file in files if (tree := tree_of(file)) for node in ast.walk(tree)):
-        if isinstance(node, Function):
-            found.setdefault(node.name, []).append(node)
+    found: dict[str, list[_Defined]] = {}
+    for file in files:
+        nodes = list(ast.walk(tree)) if (tree := tree_of(file)) else []
+        values = (node.value for node in nodes if isinstance(node, ast.Assign | ast.keyword))
+        stored = {value.id for value in values if isinstance(value, ast.Name)}
+        for node in nodes:
+            if isinstance(node, Function):
+                is_attribute = node.col_offset > 0 or node.name in stored
+                found.setdefault(node.name, []).append(_Defined(node, file, is_attribute))
     return found

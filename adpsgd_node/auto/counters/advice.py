@@ -6,6 +6,7 @@ import ast
 import os
 import time
 from collections import defaultdict
+from typing import NamedTuple
 
 from adpsgd_node.auto.counters.site import Site
 from adpsgd_node.auto.counters.stack import OpenLoop, Stack
@@ -16,11 +17,12 @@ from adpsgd_node.core.loop.counter import MAX_VISITS, Jump
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
 from adpsgd_node.source import habits
 from adpsgd_node.source.loops import end_value, rounds_of
+from adpsgd_node.source.stages import trains_again
 from adpsgd_node.source.syntax import SOURCES, last_name, quoted, variables
 from adpsgd_node.source.uses import Use, Uses
 from adpsgd_node.system.source_files import is_installed
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.reporting.warning import inform, warn
 
 SAMPLES = 4
 """Number of first steps in which the variables of a library's loops are read, to find a counter among them."""
@@ -30,6 +32,17 @@ TARGET_WAIT_S = 5.0
 """Time after the first step by which the script has heard of a target that an option gives."""
 
 _WITHOUT = ("--counter", NO_COUNTER)
+
+
+class _OuterLoop(NamedTuple):
+    """The loop over epochs, as it was at the script's first step."""
+
+    place: str
+    rounds: int | None
+    has_stages: bool
+    """Whether the script may train again after this loop, so that its rounds are not all epochs."""
+    in_library: bool
+    began_at: float
 
 
 class Advice:
@@ -58,8 +71,8 @@ class Advice:
         """The result of `explains_rate` for `_uses`; None before the script has set a rate by hand."""
         self._named = list(auto_options().counter)
         """The values of `--counter` that have not been checked."""
-        self._library: tuple[str, str, float] | None = None
-        """The module and the rounds of a library's loop over epochs, and when to ask for `--epochs`; else None."""
+        self._outer: _OuterLoop | None = None
+        """None without a loop over epochs, and once it is decided whether to ask for `--epochs`."""
         self._said: set[str] = set()
 
     def read(self, stack: Stack, in_step: list[Site], following: list[Site], uses: Uses) -> None:
@@ -73,9 +86,12 @@ class Advice:
                         f"{_line(site.file, line)} {what}. If the training depends on that line, let it use a counter "
                         "of its own, or keep all counters as they are"
                     ] = None
-        if not self._samples and len(stack.loops) > 1 and is_installed((outer := stack.loops[0]).running.scope.file):
-            rounds = str(rounds_of(outer.node, outer.running) or "N")
-            self._library = outer.running.module, rounds, time.monotonic() + TARGET_WAIT_S
+        if not self._samples and len(stack.loops) > 1:
+            node, running = stack.loops[0].node, stack.loops[0].running
+            in_library = is_installed(running.scope.file) and running.module != "__main__"
+            place = running.module if in_library else f"{_shown(running.scope.file)}:{node.lineno}"
+            has_stages = trains_again(stack.frames)
+            self._outer = _OuterLoop(place, rounds_of(node, running), has_stages, in_library, time.monotonic())
         self._following, self._own = following, [site for site in in_step if site not in following]
         self._saves_last = next((site for site in self._own if self._saves_at_last_batch(stack, site)), None)
         self._samples += 1
@@ -115,7 +131,11 @@ class Advice:
         """Warn once if several nodes train, but the script's loop ends by a count that does not follow the run."""
         counters = [name for name, values in self._in_library.items() if _grows_evenly(values)]
         self._may_be_early, self.knows_counter = may_be_early, bool(may_be_early or self._following or counters)
-        if self._library is not None and time.monotonic() > self._library[2]:
+        if (
+            self._outer is not None
+            and self._outer.in_library
+            and time.monotonic() > self._outer.began_at + TARGET_WAIT_S
+        ):
             self.ask_for_epochs()
         if self._named and self._loop.steps.made >= NAMED_STEPS:
             self._check_named()
@@ -146,14 +166,29 @@ class Advice:
             )
 
     def ask_for_epochs(self) -> None:
-        """Show the command with `--epochs`, once, if a library's loop over epochs has given the run no target."""
-        loop, library, self._library = self._loop, self._library, None
+        """Advise `--epochs`, once, if a loop over epochs has given the run no target."""
+        loop, outer = self._loop, self._outer
+        # The script's own loop may still give a target in its second round.
+        if outer is None or not (outer.in_library or outer.has_stages or loop.passes.trained > 1):
+            return
+        self._outer = None
         has_target = loop.run().target or loop.host.target_steps or loop.driver.inferred_target
-        if library and not has_target and loop.passes.shape is not None and not loop.passes.shape.endless:
+        if has_target or loop.passes.shape is None or loop.passes.shape.endless:
+            return
+        fact = f"the loop over epochs in {outer.place} gives the run no target"
+        if outer.in_library:
+            needed = "the epochs of all stages together" if outer.has_stages else "the script's number of epochs"
             warn(
-                f"the loop over epochs in {library[0]} gives the run no target, so the nodes cannot agree on their "
-                "model before that loop saves its last file. The run needs the script's number of epochs",
-                options=("--epochs", library[1]),
+                f"{fact}, so the nodes cannot agree on their model before that loop saves its last file. The run needs "
+                f"{needed}",
+                options=("--epochs", str(outer.rounds) if outer.rounds and not outer.has_stages else "N"),
+            )
+        elif not loop.rank.index:  # no warning, as the nodes still agree at the end of the script's last loop
+            cause = ", as the script may train again after it" * outer.has_stages
+            rounds = f" (this loop has {outer.rounds} rounds)" * bool(outer.rounds)
+            inform(
+                f"{fact}{cause}. If the loop saves the final model, start the nodes with --epochs N, where N is the "
+                f"epochs of all stages that train this model{rounds}"
             )
 
     def left_out(self, carry: Carry) -> None:

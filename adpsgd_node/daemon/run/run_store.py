@@ -652,7 +652,8 @@ class RunStore:
         self._warn_no_target_at = math.inf
         self._log.warning(
             "the run has no target, so it ends only when its training scripts end; to end the run after N samples, "
-            "run `adpsgd-node set --samples N`"
+            "run `adpsgd-node set --samples N`. For a script with epochs, start the nodes with --epochs and the epochs "
+            "of all its stages"
         )
 
     def reach(self) -> None:
