@@ -9,20 +9,45 @@ from __future__ import annotations
 import dis
 import inspect
 import itertools
-from collections.abc import Callable, Iterator
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from transformers.trainer import Trainer
 
 from adpsgd_node.integrations.divided import Accumulation, StepLimit
+from adpsgd_node.system.library_names import first_lacking, lacks
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.weighted_backward import backward_weight
 
 _NUMBER = "gradient_accumulation_steps"
-_LOOP = ("_run_epoch", "get_batch_samples")
-"""The Trainer's methods that form its steps."""
+_DIVISOR = "current_gradient_accumulation_steps"
+"""The attribute by which the Trainer divides a mean loss."""
+_STEPS, _BATCHES = "num_update_steps_per_epoch", "steps_in_epoch"
+"""The arguments of `_run_epoch` that have the steps and the micro-batches of an epoch."""
+_OF_UNSLOTH = frozenset({"unsloth.models._utils", "unsloth.models.llama", "unsloth_zoo.compiler"})
+"""The modules that replace the Trainer's loop by an edited copy, and `get_batch_samples` by another count of tokens."""
+_FIRST_UNSLOTH_ZOO = (2026, 12)
+"""The first version that was checked. A fused loss need not pass on the weight of its backward pass."""
+
+
+class _EpochStart(int):
+    """The Trainer's number of micro-batches at the start of an epoch, in a loop without `_run_epoch`.
+
+    Before version 5.3, an epoch has `batches // number` steps. This number allows a step for each micro-batch.
+    """
+
+    batches: int | None = None
+
+    def __rfloordiv__(self, batches: int) -> int:
+        self.batches = batches
+        return batches
+
+    def __reduce__(self) -> Any:
+        return int, (int(self),)
 
 
 class DividedTrainer:
@@ -37,11 +62,13 @@ class DividedTrainer:
         self._plain, self._plain_handler = plain_type(trainer), plain_type(trainer.callback_handler)
         self._whole: int = trainer.args.gradient_accumulation_steps
         self._limit = StepLimit(loop, trainer.state.global_step)
-        self._fetched = self._epoch_batches = 0
-        """The micro-batches that the epoch has had so far, and those that it has at most."""
+        self._fetched = 0
+        """The micro-batches that the epoch has had so far."""
+        self._epoch_batches: int | None = None
+        """The micro-batches that the epoch has at most; None if the Trainer's loop has not shown them."""
         self._weight = 1.0
-        self._loss_before: Any = None
-        """The Trainer's sum of losses before the present step; None if that step is whole."""
+        self._counted_loss: Any = None
+        """The Trainer's sum of losses after the last step that was counted; None before the first step."""
         self._repeats = False
         """Whether the last step was not counted, so that callbacks have seen the present `global_step` already."""
         override(
@@ -50,10 +77,12 @@ class DividedTrainer:
             _run_epoch=self._run_epoch,
             get_batch_samples=self._get_batch_samples,
             training_step=self._training_step,
+            _maybe_log_save_evaluate=self._log_counted,
         )
         override(
             trainer.callback_handler,
             Patch.DIVIDING_TRAINER,
+            on_epoch_begin=self._on_epoch_begin,
             on_step_begin=self._on_step_begin,
             on_step_end=self._on_step_end,
         )
@@ -61,34 +90,51 @@ class DividedTrainer:
 
     def close(self) -> None:
         """Give the Trainer its own methods back."""
+        self._restore_number()
         give_back_type(self._trainer)
         give_back_type(self._trainer.callback_handler)
 
-    def _run_epoch(self, **named: Any) -> None:
+    def _run_epoch(self, *given: Any, **named: Any) -> Any:
         # The Trainer would end the epoch after as many steps as one machine makes in it.
-        self._fetched, self._epoch_batches = 0, named["steps_in_epoch"]
-        named["num_update_steps_per_epoch"] = self._epoch_batches
+        if _STEPS in named and _BATCHES in named:
+            named[_STEPS] = self._epoch_batches = named[_BATCHES]
         try:
-            self._plain._run_epoch(self._trainer, **named)
+            return self._plain._run_epoch(self._trainer, *given, **named)
         finally:
             self._restore_number()
 
-    def _get_batch_samples(self, batches: Iterator[Any], _count: int, *given: Any) -> tuple[list[Any], Any]:
+    def _on_epoch_begin(self, args: Any, *given: Any, **named: Any) -> Any:
+        control = self._plain_handler.on_epoch_begin(self._trainer.callback_handler, args, *given, **named)
+        self._fetched = 0
+        if not hasattr(self._plain, "_run_epoch"):
+            args.gradient_accumulation_steps = _EpochStart(args.gradient_accumulation_steps)
+        return control
+
+    def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *given: Any) -> Any:
         trainer, division, first = self._trainer, self._division, self._fetched
+        if isinstance(number := trainer.args.gradient_accumulation_steps, _EpochStart):
+            self._epoch_batches = number.batches
+            self._restore_number()
+        if self._epoch_batches is None:
+            return self._plain.get_batch_samples(trainer, batches, own_count, *given)
         if first >= self._epoch_batches:
             return [], None
-        whole = trainer.args.gradient_accumulation_steps
+        whole = int(number)
         if division.whole not in (0, whole):
             division.decline(f"the script changes {_NUMBER} while it trains")
         part = division.next_step() or whole
-        count = min(part, self._epoch_batches - first)
-        samples, items = self._plain.get_batch_samples(trainer, batches, count, *given)
+        fetched = list(itertools.islice(batches, count := min(part, self._epoch_batches - first)))
+        entries = _entries(fetched)
+        samples, items = self._plain.get_batch_samples(trainer, iter(fetched), count, *given)
+        if division.whole and (added := _entries(samples) - entries):  # as Unsloth's second count of tokens for CSM
+            division.decline(f"get_batch_samples adds {added.pop()} to the micro-batches, which may be a step's sum")
+            return self._get_batch_samples(itertools.chain(fetched, batches), own_count, *given)
         self._fetched = first + len(samples) if samples else self._epoch_batches
-        self._weight, self._loss_before = 1.0, None
-        if samples and (part < whole or first % whole):
-            trainer.args.gradient_accumulation_steps = Accumulation.of(whole, first=first, part=part)
+        self._weight = 1.0
+        if samples and (len(samples) < whole or first % whole):
+            trainer.args.gradient_accumulation_steps = Accumulation.of(whole, first=first, part=len(samples))
         if samples and part < whole:
-            self._weight, self._loss_before = whole / len(samples), trainer._tr_loss.clone()
+            self._weight = whole / len(samples)
             if items is not None:  # the tokens by which the model divides its loss
                 items = items * (self._weight if whole % len(samples) else whole // len(samples))
         return samples, items
@@ -107,13 +153,22 @@ class DividedTrainer:
 
     def _on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
         self._restore_number()
-        self._repeats = self._loss_before is not None and not self._limit.allows(state.global_step)
+        if self._epoch_batches is None and self._division.whole:
+            lacking = lacks("transformers", f"_run_epoch({_BATCHES}, {_STEPS})")
+            self._division.decline(f"the Trainer's loop is its own, or {lacking}")
+        self._repeats = self._weight != 1 and not self._limit.allows(state.global_step)
         if not self._repeats:
             return self._plain_handler.on_step_end(self._trainer.callback_handler, args, state, control, **named)
         state.global_step -= 1
-        self._trainer._tr_loss.copy_(self._loss_before)  # the logs divide this sum by the steps that were counted
         self._after_uncounted(args, state, control)
         return control
+
+    def _log_counted(self, loss_sum: Any, *given: Any, **named: Any) -> None:
+        """Take an uncounted step out of the sum of losses, which the logs divide by the steps that were counted."""
+        if self._repeats:
+            loss_sum.zero_() if self._counted_loss is None else loss_sum.copy_(self._counted_loss)
+        self._plain._maybe_log_save_evaluate(self._trainer, loss_sum, *given, **named)
+        self._counted_loss = loss_sum.clone()
 
     def _restore_number(self) -> None:
         args = self._trainer.args
@@ -133,10 +188,18 @@ def divide_trainer(trainer: Any, loop: Loop, after_uncounted: Callable[..., None
 def _obstacle(trainer: Any, loop: Loop) -> str:
     """Return why a Trainer's step may be more than a sum over independent micro-batches; empty if it is not."""
     kind = plain_type(trainer)
-    if not hasattr(Trainer, "_run_epoch") or not hasattr(trainer, "_tr_loss"):
-        return "the Trainer's loop is its own, or that of an early version of Transformers"
-    own = [name for name in _LOOP if getattr(kind, name).__module__ != Trainer.__module__]
-    if replaced := own + [name for name in (*_LOOP, "training_step") if name in vars(trainer)]:
+    forming = ("_run_epoch" if hasattr(Trainer, "_run_epoch") else "_inner_training_loop", "get_batch_samples")
+    if lacking := first_lacking(Trainer, *forming, "_maybe_log_save_evaluate"):
+        return lacking
+    methods = [inspect.unwrap(method) for method in vars(Trainer).values() if inspect.isfunction(method)]
+    if not any(_DIVISOR in method.__code__.co_names for method in methods):  # only the loop creates the attribute
+        return lacks("transformers", _DIVISOR)
+    if (zoo := sys.modules.get("unsloth_zoo")) is not None and _version_of(zoo) < _FIRST_UNSLOTH_ZOO:
+        return "the losses of this Unsloth are not checked. Install unsloth_zoo {}.{} or later".format(
+            *_FIRST_UNSLOTH_ZOO
+        )
+    own = [name for name in forming if getattr(kind, name).__module__ not in (Trainer.__module__, *_OF_UNSLOTH)]
+    if replaced := own + [name for name in (*forming, "training_step") if name in vars(trainer)]:
         return f"{kind.__name__} replaces the Trainer's method {replaced[0]}"
     if trainer.is_deepspeed_enabled:
         return "DeepSpeed counts the micro-batches itself"
@@ -148,6 +211,14 @@ def _obstacle(trainer: Any, loop: Loop) -> str:
         if method.__module__ != Trainer.__module__ and _does_more_than_divide(method):
             return f"{method.__qualname__} uses {_NUMBER} for more than dividing by it"
     return ""
+
+
+def _entries(batches: list[Any]) -> set[Any]:
+    return {key for batch in batches if isinstance(batch, Mapping) for key in batch}
+
+
+def _version_of(module: object) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", getattr(module, "__version__", ""))))
 
 
 def _methods_of_step(kind: type[Any]) -> Iterator[Any]:

@@ -24,6 +24,7 @@ class Patch(enum.Enum):
     """The functions that are replaced for one purpose."""
 
     REWRITING = Scope.AUTO, "`SourceFileLoader.get_code`", "rewrite the project's own modules"
+    MAIN_FILES = Scope.AUTO, "`runpy._run_code`", "rewrite a file that runs as `__main__`, such as an installed recipe"
     AFTER_IMPORT = Scope.AUTO, "`exec_module` of a library's loader", "patch that library once the script imports it"
     TERMINAL = Scope.AUTO, "`os.get_terminal_size`", "answer for the node's terminal, as the script writes to pipes"
     NUMBA = Scope.AUTO, "`get_code_object` of numba and numba-cuda", "compile the original code of rewritten functions"
@@ -63,8 +64,8 @@ class Patch(enum.Enum):
     DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
     DIVIDING_TRAINER = (
         Scope.ALL,
-        "`_run_epoch`, `get_batch_samples`, `training_step`, `on_step_begin` and `on_step_end` of Transformers, and "
-        "`run` of Lightning's optimization loop",
+        "`_run_epoch`, `get_batch_samples`, `training_step`, `_maybe_log_save_evaluate`, `on_epoch_begin`, "
+        "`on_step_begin` and `on_step_end` of Transformers, and `run` of Lightning's optimization loop",
         "divide the steps of a Trainer",
     )
     SCHEDULER = (

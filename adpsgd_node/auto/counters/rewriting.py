@@ -26,9 +26,12 @@ import ast
 import contextlib
 import copy
 import functools
+import inspect
 import os
+import runpy
 import sys
 import sysconfig
+import warnings
 from collections.abc import Iterator
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -86,6 +89,25 @@ def rewrite_imports() -> None:
                 if (code := rewritten(loader.get_data(loader.path), loader.path, module)) is not None:
                     return code
         return get_code(loader, module)
+
+
+def rewrite_main_files() -> None:
+    """Rewrite each file that `runpy` runs as `__main__`, even if it is installed, as the recipes of torchtune are."""
+    if (run_code := getattr(runpy, "_run_code", None)) is None:  # such a file then counts as a library's
+        return
+
+    @Patch.MAIN_FILES.over(runpy, "_run_code")
+    def run_rewritten(code: CodeType, *given: Any, **named: Any) -> Any:
+        arguments = inspect.signature(run_code).bind(code, *given, **named).arguments
+        package = getattr(arguments.get("mod_spec"), "name", "").partition(".")[0]
+        if arguments.get("mod_name") == "__main__" and package not in _FRAMEWORKS:
+            # Python has given the source's warnings once.
+            with contextlib.suppress(OSError, SyntaxError, ValueError), warnings.catch_warnings(action="ignore"):
+                source = Path(path := code.co_filename).read_bytes()
+                # The code differs if it is rewritten already, or comes from a `.pyc` file of another source.
+                if compile(source, path, "exec", dont_inherit=True) == code:
+                    code = rewritten(source, path, "__main__") or code
+        return run_code(code, *given, **named)
 
 
 def rewritten(source: bytes, path: str, module: str) -> CodeType | None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import itertools
+import sys
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -78,8 +82,6 @@ class Notes(transformers.TrainerCallback):
 
 
 def trainer_of(folder: Any, model: Rows, notes: Notes, **arguments: Any) -> Any:
-    if not hasattr(transformers.Trainer, "_run_epoch"):
-        pytest.skip("the Trainer of this version of Transformers is not divided")
     given = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": WHOLE, "max_grad_norm": 0}
     data = [{"labels": row} for row in range(ROWS)]
     return transformers_trainer(folder, model, data, notes, AdpsgdCallback(), **given | arguments)
@@ -125,6 +127,52 @@ def test_a_trainer_whose_micro_batches_belong_together_is_not_divided_and_says_w
     assert list(map(len, model.steps)) == [8] * 10 + [3]
     assert len(said) == 1
     assert "Generating._prepare_inputs uses gradient_accumulation_steps" in said[0]
+
+
+def without_divisor(patch: pytest.MonkeyPatch) -> None:
+    for method in map(inspect.unwrap, filter(inspect.isfunction, vars(transformers.Trainer).values())):
+        names = (name.replace("current_gradient_accumulation_steps", "renamed") for name in method.__code__.co_names)
+        patch.setattr(method, "__code__", method.__code__.replace(co_names=tuple(names)))
+
+
+def without_run_epoch(patch: pytest.MonkeyPatch) -> None:
+    loop = inspect.unwrap(transformers.Trainer._inner_training_loop)
+    names = (name.replace("_run_epoch", "renamed") for name in loop.__code__.co_names)
+    patch.setattr(loop, "__code__", loop.__code__.replace(co_names=tuple(names)))
+    patch.setattr(transformers.Trainer, "renamed", transformers.Trainer._run_epoch, raising=False)
+    patch.delattr(transformers.Trainer, "_run_epoch")
+
+
+def with_second_count(patch: pytest.MonkeyPatch) -> None:
+    @functools.wraps(plain := transformers.Trainer.get_batch_samples)
+    def get_batch_samples(*given: Any) -> Any:
+        samples, items = plain(*given)
+        return [{**sample, "rows": len(samples)} for sample in samples], items
+
+    patch.setattr(transformers.Trainer, "get_batch_samples", get_batch_samples)
+    patch.setattr(transformers.Trainer, "_prepare_inputs", lambda _, inputs: {"labels": inputs["labels"]})
+
+
+def with_early_unsloth(patch: pytest.MonkeyPatch) -> None:
+    patch.setitem(sys.modules, "unsloth_zoo", SimpleNamespace(__version__="2025.11.3"))
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (without_divisor, "lacks `current_gradient_accumulation_steps`. Install the tested version, transformers=="),
+        (without_run_epoch, "lacks `_run_epoch"),
+        (with_second_count, "adds rows"),
+        (with_early_unsloth, "Install unsloth_zoo 2026.12"),
+    ],
+)
+def test_a_changed_library_makes_whole_steps_and_says_why(run, tmp_path, said, monkeypatch, change, reason) -> None:
+    run(target_samples=ROWS)
+    change(monkeypatch)
+    trainer_of(tmp_path, model := Rows(), Notes()).train()
+    assert [list(step.values()) for step in model.steps[:-1]] == [[1 / 8] * 8] * 10
+    (line,) = said
+    assert reason in line
 
 
 class Module(LightningModule):
