@@ -20,15 +20,19 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled, kind_of
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
+from oracle.restarts import judge as restart_judge
+from oracle.restarts import trial as restart_trial
+from oracle.restarts.plan import Plan, draw_plan
 from oracle.script import source
 from oracle.trial import run
 
-from support.node_process import node_group
+from support.node_process import Nodes, node_group
 from support.released import released_program
 
 ROOT = Path(__file__).parents[2]
@@ -47,6 +51,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
     parser.add_argument("--adascale", action="store_true", help="let the run weight its samples")
     parser.add_argument("--divided", action="store_true", help="draw scripts whose steps the nodes divide")
+    parser.add_argument("--restarts", action="store_true", help="draw scripts that are stopped or killed at any point")
     parser.add_argument("--commit", help="run this commit's nodes")
     parser.add_argument("--at-once", type=int, default=6, help="scripts side by side; they mostly sleep")
     parser.add_argument("--folder", type=Path, help="for the results, and the files of wrong scripts")
@@ -55,10 +60,12 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def chosen_scripts(given: argparse.Namespace) -> dict[str, Habits]:
+def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Habits | Plan]:
     seeds = given.only or range(given.first, given.first + given.seeds)
     if given.faults:
         return FAULTS
+    if given.restarts:
+        return {f"seed {seed} with restarts": draw_plan(seed) for seed in seeds}
     if given.divided:
         return {f"seed {seed} divided": draw_divided(seed) for seed in seeds}
     if given.of_0_3:
@@ -78,16 +85,23 @@ def default_folder(given: argparse.Namespace) -> Path:
     return ROOT / "build" / f"oracle-{digest.hexdigest()[:12]}"
 
 
-async def load_libraries(scripts: list[Habits]) -> None:
+async def load_libraries(scripts: list[Habits | Plan]) -> None:
     """Import the libraries of scripts and daemons into the fork servers. Later, that would stall running trials."""
     # With PYTHONDONTWRITEBYTECODE, each script would compile the modules that the server does not import.
     compileall.compile_dir(ROOT / "adpsgd_node", quiet=1)
     with tempfile.TemporaryDirectory(prefix="oracle-") as name:
         # `run_alone` imports what the text of a script names.
-        (script := Path(name, "names.py")).write_text(repr("adpsgd_node" + "".join(map(source, scripts))))
+        texts = (source(habits) for habits in scripts if isinstance(habits, Habits))
+        (script := Path(name, "names.py")).write_text(repr("adpsgd_node torch" + "".join(texts)))
         async with node_group(Path(name)) as nodes:
             await nodes.run_alone([str(script)])
             await nodes.start("first", "--help").ended()
+
+
+async def try_script(habits: Habits | Plan, nodes: Nodes, program: Path | None, *, adascale: bool) -> Verdict:
+    if isinstance(habits, Plan):
+        return restart_judge.judge(await restart_trial.run(habits, nodes, program))
+    return judge(await run(habits, nodes, program, adascale=adascale or habits.divides))
 
 
 async def main() -> int:
@@ -102,14 +116,14 @@ async def main() -> int:
     program = released_program(given.commit) if given.commit else None
     scripts, turns = chosen_scripts(given), asyncio.Semaphore(given.at_once)
 
-    async def one(name: str, habits: Habits) -> None:
+    async def one(name: str, habits: Habits | Plan) -> None:
         async with turns:
             folder, began = root / name.partition(",")[0].replace(" ", "-"), time.monotonic()
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir()
             async with node_group(folder) as nodes:
                 try:
-                    verdict = judge(await run(habits, nodes, program, adascale=given.adascale or habits.divides))
+                    verdict = await try_script(habits, nodes, program, adascale=given.adascale)
                 except (AssertionError, TimeoutError) as error:
                     verdict = Verdict(wrong=[str(error).partition("\n")[0] or repr(error)])
         outcomes[name] = verdict.outcome

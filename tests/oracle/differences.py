@@ -263,9 +263,14 @@ def _passes(trial: Trial) -> Iterator[Difference]:
     habits, looks = trial.habits, [look["rows"] for look in _of(trial.alone, "look")]
     for name, all_notes in trial.nodes.items():
         notes = _last_start(all_notes)
-        epochs = len(_of(notes, "epoch")) + sum(note["epoch"] for note in _of(notes, "resumed"))
+        resumed = sum(note["epoch"] for note in _of(notes, "resumed"))
+        epochs = resumed + len(_of(notes, "epoch"))
         # After a restart, a framework goes on in the run's epoch, so its earlier starts have had the other epochs.
         earlier = len(_of(all_notes, "epoch")) - len(_of(notes, "epoch")) if habits.loop in FRAMEWORKS else 0
+        if habits.joins == "auto" and habits.loop not in FRAMEWORKS:
+            # A plain loop may leave out the rest of the epochs that its own node has been through, and of no others.
+            ended = sum(note["rank"] == 0 for note in _of(all_notes, "epoch")) - len(_of(notes, "epoch"))
+            earlier = max(0, ended - resumed)
         # Frameworks end with the run: a node that is behind then leaves out its last evaluations.
         fewest = habits.epochs if habits.loop in ("epochs", "by len") else habits.epochs - 1 if name == "a" else 0
         if (

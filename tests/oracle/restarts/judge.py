@@ -1,0 +1,36 @@
+"""Decide whether restarted nodes have trained and kept what plain Python does."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from oracle.judge import Verdict
+from oracle.restarts.keeping import endings_of, wrong_files
+from oracle.restarts.plan import WAYS
+from oracle.restarts.training import wrong_training
+from oracle.restarts.trial import Trial
+
+
+def judge(trial: Trial) -> Verdict:
+    if failures := list(_failures(trial)):
+        return Verdict(wrong=failures)
+    wrong = list(wrong_training(trial))
+    for name, notes in trial.nodes.items():
+        wrong += [f"files: on {name}, {fault}" for fault in wrong_files(trial.plan, notes, trial.logs[name])]
+        replayed = [ending.epoch for ending in endings_of(notes) if ending.is_replay]
+        if replayed and "--replay-epochs" not in trial.plan.options and "replays" not in trial.logs[name]:
+            wrong.append(f"replay: {name} has run the epochs {replayed} again, and no line says why")
+    return Verdict(wrong=wrong)
+
+
+def _failures(trial: Trial) -> Iterator[str]:
+    for name, notes in trial.nodes.items():
+        points = [note["point"] for note in notes]
+        if codes := [note["code"] for note in notes if note.get("code")]:
+            yield f"end: {name} has ended with {codes}"
+        elif trial.logs[name].count("Traceback") > trial.logs[name].count("in _serve\n"):  # a killed script's worker
+            yield f"end: the script of {name} has failed"
+        elif "end" not in points:
+            yield f"end: the script of {name} has not run to its end"
+        elif name == "a" and trial.plan.stops and not set(points) & set(WAYS):
+            yield "end: the script has not come to the point of its stop"
