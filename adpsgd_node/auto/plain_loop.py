@@ -46,6 +46,7 @@ from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import NO_COUNTER
+from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
@@ -301,7 +302,7 @@ class ScriptWatch:
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
         loop = self._join_run(optimizers, loader)
-        self._data = loader.dataset
+        self._data, loop.place.around_pass = loader.dataset, zipped[0].around if zipped else []
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
@@ -406,6 +407,7 @@ class _EarlyPass:
         """When the script asked for the first batch, by `time.monotonic_ns`."""
         self.reading: Reading = []
         """Where the script took the first batch."""
+        self.around = loops_around_pass()
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""
         self.rest: Batches | None = None

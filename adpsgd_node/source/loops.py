@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import ast
+import itertools
 import re
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from adpsgd_node.core.loop.counter import first_value
 from adpsgd_node.source.formula import formula_of
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.scope import Exit, end_condition
-from adpsgd_node.source.syntax import Loop, called_name, incremented, variables, walk
+from adpsgd_node.source.syntax import Loop, called_name, incremented, is_at_header, variables, walk
 
 _EPOCH = re.compile(r"(?i)(?!.*per_?epoch).*(epoch(?!s).*|\be|\bep)")
 """The name of a variable that counts epochs."""
@@ -25,6 +27,36 @@ class Epochs(NamedTuple):
     """Epochs before the present one."""
     left: int = 0
     """Epochs up to the loop's end, with the present one; 0 if not known."""
+
+
+class EpochCount(NamedTuple):
+    """The present round of a loop over epochs."""
+
+    value: int
+    """The value of the loop's variable."""
+    left: int
+    """See `Epochs.left`."""
+    from_one: bool
+    """Whether the loop is written to count from 1."""
+    has_variable_start: bool
+    """Whether the loop is over a range that begins at a variable."""
+    is_at_written_start: bool
+    """Whether the loop's range is written to begin with `value`, so that no checkpoint has set that."""
+
+    def epochs(self, scheduled: int, *, resumed: bool) -> Epochs:
+        """Return where the loop begins, for a script that has loaded a checkpoint of which the run knows nothing.
+
+        Loaded weights, an optimizer's state or a scheduler's position do not show that a script resumes: a whole new
+        loop may follow, as in fine-tuning. So the loop itself decides, by the epoch at which it begins.
+
+        scheduled: the position to which the script has put its scheduler; 0 if it has not.
+        resumed: whether the script has restored an optimizer or a scheduler.
+        """
+        if self.value == 1 and not (resumed and self.has_variable_start):  # a new loop may count from 1
+            return Epochs()
+        from_one = self.from_one or 0 < scheduled == self.value - 1
+        done = max(0, self.value - from_one)
+        return Epochs() if done and self.is_at_written_start and not resumed else Epochs(done, self.left)
 
 
 class Limit(NamedTuple):
@@ -96,37 +128,61 @@ def rounds_of(loop: Loop, running: Running) -> int | None:
     return max(limits)[1] if limits else None
 
 
-def epochs_of_loop(scheduled: int, *, resumed: bool) -> Epochs:
-    """Return where the innermost loop over epochs on the stack is. Call it when the script's first pass begins.
+def loops_around_pass() -> list[Loop]:
+    """Return the loops that plainly begin a pass in each round, the innermost first. Call it when a pass begins."""
+    running = running_frames()
+    around = [(loop, frame) for frame in running for loop in reversed(frame.loops)]
+    # These loops take the batches: the script's own, and those of generators that wrap the loader.
+    headers = list(itertools.takewhile(lambda each: is_at_header(each[0], each[1].line), around))
+    around = around[len(headers) :]
+    if not around:
+        return []
+    loop, frame = around[0]
+    if headers:
+        beginning: list[ast.AST] = [header.iter for header, _ in headers if isinstance(header, ast.For)]
+    elif frame is running[0] and isinstance(frame.statement, ast.Assign) and frame.statement in loop.body:
+        beginning = [frame.statement]  # such as `batches = iter(loader)`
+    else:
+        return []
+    calls = {called_name(node) for node in walk(beginning) if isinstance(node, ast.Call)}
+    return [] if calls & {"next", "islice"} else [loop for loop, _ in around]
 
-    Loaded weights, an optimizer's state or a scheduler's position do not show that a script resumes: a whole new loop
-    may follow, as in fine-tuning. So the loop itself decides, by the epoch at which it begins.
 
-    scheduled: the position to which the script has put its scheduler; 0 if it has not.
-    resumed: whether the script has restored an optimizer or a scheduler.
+def epoch_count(around_pass: Sequence[Loop]) -> EpochCount | None:
+    """Read the innermost loop over epochs on the stack; None if there is none. Call it in the script's first pass.
+
+    around_pass: the result of `loops_around_pass` for that pass. Where a wrapper hides how the pass began, only a name
+        can tell a loop over epochs from one over steps.
     """
     for frame in running_frames():
         for loop in reversed(frame.loops):
-            if (found := _read(loop, frame)) is None:
-                continue
-            epoch, end, from_one, variable_start = found
-            if epoch == 1 and not (resumed and variable_start):  # a new loop may count from 1
-                return Epochs()
-            from_one = from_one or 0 < scheduled == epoch - 1
-            return Epochs(max(0, epoch - from_one), max(0, end - epoch) if type(end) is int else 0)
-    return Epochs()
+            if (found := _read(loop, frame, has_pass=loop in around_pass)) is not None:
+                return found
+            is_over_phases = isinstance(loop, ast.For) and type(frame.value(loop.target)) is str
+            if loop in around_pass and not is_over_phases:  # a round of an outer loop may have any number of passes
+                around_pass = ()
+    return None
 
 
-def _read(loop: ast.For | ast.While, frame: Running) -> tuple[int, Any, bool, bool] | None:
-    """Describe a loop over epochs; return None for another loop.
+def _counts_rounds(loop: Loop, counter: ast.expr, frame: Running) -> bool:
+    """Return whether a loop's variable grows by 1 in each round."""
+    if isinstance(loop, ast.While):
+        increments = filter(None, map(incremented, loop.body))
+        return (ast.unparse(counter), "1") in [tuple(map(ast.unparse, increment)) for increment in increments]
+    for items in (loop.iter, ast.Attribute(loop.iter, "iterable", ast.Load())):  # a progress bar has its range there
+        if type(numbers := frame.value(items)) is range:
+            return numbers.step == 1
+    calls = [node for node in ast.walk(loop.iter) if isinstance(node, ast.Call)]
+    is_range = any(called_name(call).endswith("range") and len(call.args) < 3 for call in calls)
+    return is_range or any(called_name(call) == "count" and len(call.args) < 2 for call in calls)
 
-    The result has the present epoch, the first epoch that the loop does not reach, whether the loop is written to count
-    from 1, and whether it is over a range that begins at a variable.
-    """
+
+def _read(loop: ast.For | ast.While, frame: Running, *, has_pass: bool) -> EpochCount | None:
+    """Describe a loop over epochs; return None for another loop. has_pass: whether each round has one pass."""
+    bounds = range_bounds(loop)
     counter: ast.expr
     match loop:
         case ast.For(counter, items):
-            bounds = range_bounds(loop)
             last = bounds[-1] if bounds else items
             end, from_one = last, ast.unparse(last).endswith(" + 1")
             variable_start = len(bounds) == 2 and not isinstance(bounds[0], ast.Constant)
@@ -139,7 +195,9 @@ def _read(loop: ast.For | ast.While, frame: Running) -> tuple[int, Any, bool, bo
             end = ast.BinOp(last, ast.Add(), ast.Constant(int(from_one)))
         case _:
             return None
-    if not (is_named_for_epochs(counter) or _EPOCHS.fullmatch(ast.unparse(last))):
+    is_named = is_named_for_epochs(counter) or _EPOCHS.fullmatch(ast.unparse(last))
+    value, stop = frame.value(counter), frame.value(end)
+    if type(value) is not int or not ((has_pass and _counts_rounds(loop, counter, frame)) or is_named):
         return None
-    epoch = frame.value(counter)
-    return (epoch, frame.value(end), from_one, variable_start) if type(epoch) is int else None
+    is_written = len(bounds) == 2 and not variable_start and frame.value(bounds[0]) == value
+    return EpochCount(value, max(0, stop - value) if type(stop) is int else 0, from_one, variable_start, is_written)

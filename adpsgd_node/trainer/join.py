@@ -37,6 +37,7 @@ from adpsgd_node.errors import (
     SchemaMismatchError,
 )
 from adpsgd_node.model_buffer import SharedModelBuffer, StagedModelBuffer
+from adpsgd_node.resume.fingerprint import Fingerprint
 from adpsgd_node.trainer.algorithms.baselines.common_state import common_state
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import listener_of
@@ -113,7 +114,7 @@ def join(
 
     Call it after the model is built, loaded and moved to its devices, where it must stay. It may replace the parameters
     by those of another node, a checkpoint, or this script before a restart, and the state of optimizers and `state` by
-    that of this node's newest checkpoint.
+    that of this node's newest checkpoint. What the script has loaded from a newer checkpoint of this run stays.
 
     From then on, each `optimizer.step()` first applies the averages with other nodes, and counts as one step. Several
     optimizers count one step once each has stepped: five steps of a critic and one of its generator are one. An
@@ -194,6 +195,11 @@ def join(
     # Ranks other than 0 do not connect to the daemon: they follow rank 0.
     if rank is not None and rank.number:
         return _kept(follow(rank, inventory, training, user, _copy_engine))
+    # Buffers are left out: under --auto, the first forward pass has changed them already.
+    parameters = [entry.tensor for entry in inventory.exchanged if isinstance(entry.tensor, nn.Parameter)]
+    fingerprint = Fingerprint(parameters, optimizers)
+    training, own = replace(training, fingerprint=fingerprint), fingerprint.at_join
+    ready = Ready(adopt_frozen=adopt_frozen, weights=own.weights[0], optimizer=own.optimizer[0])
     use_staging = rank is not None or (not inventory.is_plain if staged is None else staged)
     several = rank is not None and rank.count > 1
     meeting = open_meeting(rank.meeting) if rank is not None and several else None
@@ -220,7 +226,7 @@ def join(
                 lead.gather(meeting, inventory)
             frozen = FrozenSaver(inventory, connection.attached.state_folder, reader, frozen_rows.whole())
             frozen.load_files(connection.attached.frozen)
-            go = _wait_to_start(connection, replica, listener, frozen, Ready(adopt_frozen=adopt_frozen))
+            go = _wait_to_start(connection, replica, listener, frozen, ready)
             frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
             world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
             restored = _resume(go, world, training, user, frozen).with_origin(go)
@@ -357,10 +363,10 @@ def _resume(go: Go, world: TrainerGroup | None, training: Training, user: UserSt
     With allreduce, which has a `world`, all nodes get the same state for their optimizers and the objects of `state`.
     """
     if world is None:
-        return resume(go.restore, training, user, frozen)
+        return resume(go.restore, training, user, frozen, from_save=bool(go.saved_epochs))
     parameters = sum(parameter.numel() for parameter in training.model.parameters())
     common = common_state(world, go.restore, has_own_model=not go.donor, parameters=parameters)
-    return resume("" if common is None else go.restore, training, user, frozen, common)
+    return resume("" if common is None else go.restore, training, user, frozen, common, from_save=bool(go.saved_epochs))
 
 
 def _release(

@@ -40,6 +40,7 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.drivers.script_place import ScriptPlace
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
@@ -131,6 +132,8 @@ class Loop:
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
+        self.place = ScriptPlace(self.steps, host.header, host.progress)
+        self.place.watch_saves(host.script_folder, training.fingerprint, has_resumed=restored.saved_epochs is not None)
         self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""
         self.listener: LoopListener | None = None
@@ -502,6 +505,7 @@ class Loop:
         if self._first_batches is not None:
             self._first_batches.close()
         self.own_batch.close()
+        self.place.close()
         self.memory.close(finished=finished)
         if self._finished:
             optimizers, counted = self._training.optimizers, self._training.counted_index
@@ -610,7 +614,7 @@ class Loop:
         self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
         first, resumed = self.driver.first_epoch(order.size, shown, jumps=self._jumps)
-        run = self.run().progress // order.size
+        run = max(self.run().progress // order.size, self.place.resumed_epoch)
         self.passes.start_at(max(min(first, run), self.passes.earlier_epochs), resumed=resumed)
         if not math.isclose(self._training.dataset_size or order.size, order.size, rel_tol=0.01):
             self.check.warn(

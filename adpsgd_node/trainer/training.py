@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from adpsgd_node.resume.fingerprint import Fingerprint
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.wire.trainer import Go
@@ -38,6 +39,8 @@ class Training:
     """Whether the script has passed `batch_size`, which tells a given 1 from the default."""
     schedulers: list[Any] | None = None
     """The learning-rate schedulers that the script has named; None if they are to be found by a search of the heap."""
+    fingerprint: Fingerprint | None = None
+    """Recognizes the script's own checkpoints; None on ranks other than 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +61,19 @@ class Restored:
     """See `Go.follows_counters`."""
     edits: int = 0
     """See `Go.edits`."""
+    saved_epochs: int | None = None
+    loop_start: int | None = None
+    loop_epochs: int = 0
+    """See `Go` for these three; None stands for its empty values."""
 
     def with_origin(self, go: Go) -> Restored:
         """Add what the daemon has said of the model and the run."""
-        return replace(self, has_donor=bool(go.donor), follows_counters=go.follows_counters, edits=go.edits)
+        return replace(
+            self,
+            has_donor=bool(go.donor),
+            follows_counters=go.follows_counters,
+            edits=go.edits,
+            saved_epochs=next(iter(go.saved_epochs), None),
+            loop_start=next(iter(go.loop_start), None),
+            loop_epochs=go.loop_epochs,
+        )

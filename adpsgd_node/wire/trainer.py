@@ -218,6 +218,9 @@ class Ready:
     """Whether to use a peer's frozen tensors where they differ from this model's."""
     samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
     """Values of the tensors in `compared`."""
+    weights: str = ""
+    optimizer: str = ""
+    """Digests of the script's own weights and optimizer state, by which `resume.saves` recognizes its checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +248,11 @@ class Go:
     or earlier."""
     edits: int = 0
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
+    saved_epochs: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
+    """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""
+    loop_start: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
+    loop_epochs: int = 0
+    """What the script's saves say of its loop; see `Save`. Empty and 0: not known."""
 
 
 @dataclass(frozen=True, slots=True)

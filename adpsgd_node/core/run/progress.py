@@ -84,6 +84,12 @@ class ProgressCounter:
         """Merge entries from another node, except any about the owner, which alone knows its own count."""
         return self.merge(entry for entry in entries if entry.node != self._owner)
 
+    def add_script_checkpoint(self, steps: int, samples: int, extra: int = 0) -> bool:
+        """Count further training that only a checkpoint of the script has; return whether anything grew."""
+        known = self.of(SCRIPT_CHECKPOINT)
+        grown = known.steps + steps, known.samples + samples, known.extra + extra
+        return self.merge([ProgressEntry(SCRIPT_CHECKPOINT, *grown)])
+
     def totals(self) -> Totals:
         """Return the steps and samples of all boots heard of, without lost ones."""
         lost = self.lost

@@ -339,6 +339,8 @@ class Run:
         """Wall-clock time at which this node has started, if it has no seeds, as the node that invites the others."""
         self.begun_at = 0
         """The samples of the script's own checkpoint, if this node has let the run begin there; otherwise 0."""
+        self.follows_script = False
+        """Whether this node's script has resumed from a checkpoint of this run while no other node trained."""
         self.extra_samples: bool | None = None
         """What this node's option `--extra-samples` says; None: nothing."""
         self.mostly_embeddings = False

@@ -8,5 +8,6 @@ writing in threads, so that neither the trainer nor the event loop waits for the
 - `checkpoint_writer` writes one checkpoint: the trainer's state, then the model, and the manifest last. The model is
   copied while it trains, so its chunks may be some steps apart.
 - `restore` finds and reads the newest checkpoint that the node can resume from, and logs those that it cannot use.
+- `script_checkpoint` recognizes a checkpoint of the script's own, which may be newer.
 - `final_model_writer` writes the run's final model if the script could not, and keeps trying while the disk is full.
 """

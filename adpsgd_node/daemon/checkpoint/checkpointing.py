@@ -152,13 +152,13 @@ class Checkpointing:
         return float("nan") if self._written_at is None else now - self._written_at
 
     def run_progress(self) -> RunProgress | None:
-        """Return how far the run was in the checkpoint from which this node could resume.
+        """Return how far the run was in the checkpoint from which this node, or its script, could resume.
 
         None: it has no such checkpoint, or it has the model in memory and needs none.
         """
         model_buffer = self._context.training.model_buffer
         newest = self.restorer.newest(model_buffer.layout.schema if model_buffer else None)
-        return None if newest is None or self._context.training.has_model else newest.manifest.run_progress
+        return None if self._context.training.has_model else self.restorer.of_script.newest(newest)
 
     async def run(self) -> None:
         """Write a checkpoint soon after training has begun, then one per interval if the run has made progress."""

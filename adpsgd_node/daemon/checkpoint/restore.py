@@ -29,11 +29,13 @@ from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
 from adpsgd_node.core.assignment.order_seed import NO_SEED
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
+from adpsgd_node.daemon.checkpoint.script_checkpoint import ScriptCheckpoint
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.model_buffer import Layout, ModelBuffer
 from adpsgd_node.model_buffer.layout import OTHER_ORDER, Placement
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 
@@ -79,6 +81,7 @@ class Restorer:
         self._thawed: dict[tuple[SchemaHash, SchemaHash], list[Placement]] = {}
         """For the schemas of a checkpoint and a script: the parameters that only the script averages."""
         self._store = store
+        self.of_script = ScriptCheckpoint(store.folder / SCRIPT_FOLDER)
         self._run_id = run_id
         self._candidates: list[Checkpoint] = []
         """The complete checkpoints, the newest first."""
@@ -88,6 +91,7 @@ class Restorer:
 
     def open(self) -> None:
         """Find the checkpoints in the folder."""
+        self.of_script.read()
         refused: list[CheckpointError] = []
         self._candidates = list(self._store.usable(self._run_id, refused.append))
         whole = {checkpoint.path for checkpoint in self._candidates}
@@ -189,10 +193,12 @@ class Restorer:
         return MissingState(newest.manifest.trainer_absent, steps, kept is not None) if steps > 0 else None
 
     async def trainer_part(self, schema: SchemaHash) -> Path | None:
-        """Return the newest intact file with the trainer's state; None if there is none.
+        """Return the newest intact file with the trainer's state; None if there is none, or the script's is newer.
 
         Warns when a newer optimizer state is lost.
         """
+        if self.of_script.has_newer_optimizer(self.newest(schema)):
+            return None
         if missing := self.missing(schema):
             self._log.warning(
                 f"the newest optimizer state is lost: training goes on {missing}. The model's parameters are not lost",

@@ -201,6 +201,9 @@ class TrainerHost:
         node.training.ready = replace(ready, rest=b"")  # up to 32 MiB, which the next line stores
         self._store_frozen(ready.rest)
         self._store_initial_digests(FrozenDigests(ready.compared, ready.samples))
+        of_script = node.checkpointing.restorer.of_script
+        of_script.competes = node.config.algorithm is not AlgorithmName.ALLREDUCE
+        await in_thread(partial(of_script.read, ready))
         await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
         if node.fatal_error is not None or node.leaving:
             return None
@@ -220,6 +223,7 @@ class TrainerHost:
             self._end_script_with_error()
             return None
         if node.training.has_model:
+            node.run.follows_script = self._has_saved_training() and not node.session.membership.peers()
             self._log.info(
                 "the script was restarted, and continues with the trained model, which this node had kept in memory",
                 step=model_buffer.header.step,
@@ -233,6 +237,7 @@ class TrainerHost:
             await in_thread(partial(self.experiment.warn_if_edited, node.training.script_command))
             node.fail(node.run_store.finished_error(node.script))
             return None
+        self._announce_save()
         node.enter(Phase.INITIALIZING)
         try:
             origin = await node.session.adopter.find_initial_parameters(model_buffer)
@@ -252,11 +257,7 @@ class TrainerHost:
                 )
             )
             return None
-        node.session.samples.founder = origin.donor is None
-        restore_counters(origin, node.session.membership.swim.progress, node.checkpointing.restorer.newest(None))
-        assert self._gain_choice is not None, "the trainer has attached"
-        node.run_store.begin(origin, adascale=self._gain_choice.wants_gain, divide=self._gain_choice.wants_division)
-        node.session.renewal.took_model(origin.checkpoint.manifest if origin.checkpoint else None)
+        self._count_from(origin)
         node.session.renewal.on_probation = node.config.exchange.leave_out_outliers and origin.donor is not None
         if origin.checkpoint is not None:
             node.session.samples.restored = node.checkpointing.restorer.trained_samples(origin.checkpoint)
@@ -269,8 +270,38 @@ class TrainerHost:
         await self._announce(origin)
         donor = origin.donor.name if origin.donor else ""
         restore = await self._trainer_part(model_buffer)
-        go = Go(adopted=origin != Origin(), donor=donor, restore=restore, frozen=frozen)
+        go = Go(adopted=origin.replaces_parameters, donor=donor, restore=restore, frozen=frozen)
         return await self._wait_for_nodes(go, model_buffer)
+
+    def _count_from(self, origin: Origin) -> None:
+        """Begin to train with the run's counters that belong to this node's first parameters."""
+        node, choice, save = self._node, self._gain_choice, origin.save
+        assert choice is not None, "the trainer has attached"
+        progress, newest = node.session.membership.swim.progress, node.checkpointing.restorer.newest(None)
+        node.session.samples.founder = origin.donor is None
+        restore_counters(origin, progress, newest)
+        # The script's checkpoint has no counters of single nodes, so its further training counts on top of the node's.
+        counted = origin if save is None else replace(origin, checkpoint=newest)
+        node.run_store.begin(counted, adascale=choice.wants_gain, divide=choice.wants_division)
+        if save is not None:
+            kept = progress.totals()
+            progress.add_script_checkpoint(
+                save.steps - kept.steps, save.samples - kept.samples, save.extra - kept.extra
+            )
+        node.run.follows_script = self._has_saved_training() and origin.donor is None
+        node.session.renewal.took_model(counted.checkpoint.manifest if counted.checkpoint else None)
+
+    def _has_saved_training(self) -> bool:
+        """Return whether the script has resumed from a checkpoint of this run, and the run has come at least as far."""
+        save = self._node.checkpointing.restorer.of_script.loaded
+        return save is not None and save.samples <= self._node.run_store.samples
+
+    def _announce_save(self) -> None:
+        """Announce the script's checkpoint if this node is outbound-only, as others ask such a node only then."""
+        node = self._node
+        standing = node.checkpointing.run_progress()
+        if standing and node.session.membership.swim.self_member.outbound_only and not node.run_store.outdated:
+            node.run_store.checkpoint_written(standing)
 
     async def _repeat(self, model_buffer: ModelBuffer) -> Go | None:
         """Give the run's result to a script that has not ended well, so that it can run its code after the loop."""
@@ -299,8 +330,11 @@ class TrainerHost:
         """Record the script's experiment, and show the script what holds for the whole run."""
         node, training = self._node, self._node.training
         node.session.samples.seed.begin(model_buffer.header.assigned)
+        go = node.checkpointing.restorer.of_script.tell(go)
         if self._attached is not None and self._attached.code:
-            joined = partial(self.experiment.joined, self._attached, training.script_command)
+            joined = partial(
+                self.experiment.joined, self._attached, training.script_command, resumes=bool(go.saved_epochs)
+            )
             training.code, edits = await in_thread(
                 partial(joined, trained=node.run_store.samples, finished=training.result is not None)
             )

@@ -16,7 +16,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.core.joining.adoption import STARTING, Adopt, Asker, ModelMissing, Offer, StartRun, Wait, decide
+from adpsgd_node.core.joining.adoption import (
+    STARTING,
+    Adopt,
+    Asker,
+    ModelMissing,
+    Offer,
+    RunProgress,
+    StartRun,
+    Wait,
+    decide,
+)
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import lacks_callable_holders
 from adpsgd_node.core.run.progress import ProgressCounter
@@ -27,6 +37,7 @@ from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.errors import ModelMissingError, TransportError, WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.resume.saves import Save
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 
@@ -57,6 +68,12 @@ class Origin:
 
     donor: NodeId | None = None
     checkpoint: Checkpoint | None = None
+    save: Save | None = None
+    """The script's own checkpoint of this run, if the script's parameters come from there."""
+
+    @property
+    def replaces_parameters(self) -> bool:
+        return self.donor is not None or self.checkpoint is not None
 
 
 def restore_counters(origin: Origin, progress: ProgressCounter, newest: Checkpoint | None) -> None:
@@ -74,6 +91,13 @@ def restore_counters(origin: Origin, progress: ProgressCounter, newest: Checkpoi
             "no running node can send a newer model of the run, so this node is resuming from a checkpoint",
             path=origin.checkpoint.path,
             **counted,
+        )
+        return
+    if origin.save is not None:
+        log.notice(
+            "the script's own checkpoint is newer than those of the nodes, so the run is resuming from it",
+            samples=origin.save.samples,
+            steps=origin.save.steps,
         )
         return
     if origin.donor is not None:
@@ -190,6 +214,8 @@ class _Search:
         self._adopter.peer_offers.joining_nodes()  # forget earlier askers: the answers will show their state
         offers, silent = await self._adopter.peer_offers.ask(reachable, self._model_buffer.layout)
         checkpoint = self._adopter.restorer.newest(self._model_buffer.layout.schema)
+        of_script = self._adopter.restorer.of_script
+        standing = of_script.newest(checkpoint)
         may_hold = any(member.phase in HOLDING for member in reachable if member.id in silent)
         if may_hold:
             self._waits_since = self._loop.time()
@@ -198,11 +224,11 @@ class _Search:
         if lacks_callable_holders(members) and not may_hold and not any(offer.can_send for offer in offers):
             known = [offer.checkpoint for offer in offers if offer.phase in (Phase.INITIALIZING, Phase.JOINING)]
             if not self._adopter.outbound_only:  # an outbound-only node prefers any live model to its checkpoint
-                known.append(None if checkpoint is None else checkpoint.manifest.run_progress)
+                known.append(standing)
             newest = max((each.samples for each in known if each is not None), default=0)
             more, unanswered = await self._ask_through_relays(members, newest)
-            if (to_beat := self._samples_to_beat(offers, reachable, checkpoint)) is not None:
-                ahead = checkpoint is not None and checkpoint.manifest.run_samples > to_beat
+            if (to_beat := self._samples_to_beat(offers, reachable, standing)) is not None:
+                ahead = standing is not None and standing.samples > to_beat
                 newer, undecided = await self._ask_for_newer_checkpoints(members, to_beat)
                 more, unanswered = [*more, *newer], [*unanswered, *undecided]
             offers, silent = [*offers, *more], [*silent, *unanswered]
@@ -216,12 +242,20 @@ class _Search:
                 self._adopter.restorer.check_model(self._model_buffer.layout)
                 self._model_buffer.live[:] = self._own_values  # a failed fetch or load may have changed them
                 return Origin()
+            case StartRun() if (save := of_script.beyond(checkpoint)) is not None:
+                self._model_buffer.live[:] = self._own_values
+                self._warn_of_others(own, members)
+                if not of_script.has_saved_weights:
+                    self._log.warning(
+                        "the script has loaded the run's newest optimizer state, but other weights than it had then, "
+                        "and these become the run's model. That is right if it resumes from a moving average. "
+                        "Otherwise stop this node before its next checkpoint, and correct the script's files"
+                    )
+                return Origin(save=save)
             case StartRun():
                 assert checkpoint is not None, "only a node with a checkpoint can begin from one"
                 if self._loaded is checkpoint:
-                    self._warn_of_other_model(own)
-                    if own.missing and not members and self._adopter.finish() is None:
-                        self._warn_of_absent(own.missing)
+                    self._warn_of_others(own, members)
                     return Origin(checkpoint=checkpoint)
                 # Ask once more after reading it: that took time, and another node may have begun the run meanwhile.
                 self._model_buffer.live[:] = self._own_values  # for frozen parameters that the checkpoint lacks
@@ -264,7 +298,7 @@ class _Search:
         return offers, [node for node in silent if now < self._first_asked[node] + RELAY_PATIENCE_S]
 
     def _samples_to_beat(
-        self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: Checkpoint | None
+        self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: RunProgress | None
     ) -> int | None:
         """Return the samples that an outbound-only node's checkpoint must exceed for that node to start the run.
 
@@ -276,7 +310,7 @@ class _Search:
         """
         known = [offer.checkpoint.samples for offer in offers if offer.checkpoint is not None]
         if checkpoint is not None and not self._adopter.outbound_only:
-            known.append(checkpoint.manifest.run_samples)
+            known.append(checkpoint.samples)
         samples = max(known, default=0)
         announced = self._adopter.trained_elsewhere().newest_checkpoint.samples
         return samples if announced > samples and all(member.relays for member in reachable) else None
@@ -306,6 +340,12 @@ class _Search:
             return -self._failed_copies[member.id], trained
 
         return max(members, key=rank)
+
+    def _warn_of_others(self, own: Asker, members: Sequence[Member]) -> None:
+        """Warn of nodes that may have trained more than the checkpoint from which this node resumes."""
+        self._warn_of_other_model(own)
+        if own.missing and not members and self._adopter.finish() is None:
+            self._warn_of_absent(own.missing)
 
     def _warn_of_other_model(self, own: Asker) -> None:
         """Log why this node starts from its checkpoint although live members have the model."""
@@ -385,7 +425,7 @@ class _Search:
         elsewhere = self._adopter.trained_elsewhere()
         return Asker(
             node=self._adopter.identity,
-            checkpoint=None if checkpoint is None else checkpoint.manifest.run_progress,
+            checkpoint=self._adopter.restorer.of_script.newest(checkpoint),
             missing=(*(hint.name for hint in hints if hint.name not in here), *callers),
             patient=self._loop.time() < self._waits_since + patience_s,
             outbound_only=self._adopter.outbound_only,

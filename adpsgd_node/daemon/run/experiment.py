@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,6 +29,10 @@ from adpsgd_node.wire.trainer import Attach
 
 MAX_NAMED = 10
 """Most files and options that a message names."""
+_RESUMING = re.compile(
+    r"(?i).*(resum|restor|continu|checkpoint|ckpt|load(?!er)|init.from|start.(epoch|step|iter)).*|-r"
+)
+"""Options that are no edit if the script has in fact resumed from a checkpoint of this run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +75,15 @@ class Experiment:
         code = ProjectCode(script=before.code.script, files=source_digests(iter(paths.items()), MAX_FILES))
         return _between(before, script_name(command), code.keyed(self._key, script_arguments(command)))
 
-    def joined(self, attach: Attach, command: Sequence[str], *, trained: int, finished: bool) -> tuple[bytes, int]:
+    def joined(
+        self, attach: Attach, command: Sequence[str], *, trained: int, finished: bool, resumes: bool = False
+    ) -> tuple[bytes, int]:
         """Store the experiment of a script that has joined, and warn if the run's model comes from another one.
 
         Returns `attach.code` without the files that the script writes, and `Go.edits`.
 
         trained: the run's samples so far. finished: whether the script trains nothing, as the run is finished.
+        resumes: whether the script has loaded a checkpoint that it wrote in this run.
         """
         code = decode_imported(attach.code)
         paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
@@ -89,6 +97,10 @@ class Experiment:
         )
         if (before := self._read()) is not None:
             changes = _between(before, record.program, record.code)
+            if resumes:
+                changes = replace(
+                    changes, command=tuple(name for name in changes.command if not _RESUMING.fullmatch(name))
+                )
             record = replace(record, edits=before.edits + bool(changes))
             if changes and trained:
                 self._warn(changes, finished=finished)

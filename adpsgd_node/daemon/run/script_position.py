@@ -1,6 +1,6 @@
-"""Begin a new run where the script's own checkpoint has left off.
+"""Begin or continue a run where the script's own checkpoint has left off.
 
-The script asks for that in the model buffer's header, and waits for the answer (`trainer/own_checkpoint.py`). The
+The script asks for that in the model buffer's header, and waits for the answer (`drivers/own_checkpoint.py`). The
 checkpoint's steps and samples become one entry of the run's counters (`SCRIPT_CHECKPOINT`).
 """
 
@@ -40,7 +40,10 @@ class ScriptPosition:
         if header.begin_samples == header.begin_answered:
             return
         self._asked_at = now if self._asked_at is None else self._asked_at
-        if self._is_behind(samples, progress) and self._fits_target(header):
+        if self._run.follows_script:
+            if self._catch_up(samples, progress):
+                return
+        elif self._is_behind(samples, progress) and self._fits_target(header):
             if not self._run.is_founder and now - self._asked_at < FOUNDER_S:
                 return
             if (lost := self._lost) is not None and (self._run.is_founder or not trained):
@@ -50,6 +53,18 @@ class ScriptPosition:
                     self._log.notice(f"the run begins at {samples} samples, as the script's own checkpoint has so many")
                     return
         header.begin_answered, self._asked_at = header.begin_samples, None
+
+    def _catch_up(self, samples: int, progress: ProgressCounter) -> bool:
+        """Move the run forward to the script's position; return whether it was behind.
+
+        The run's model has all the training of the script's checkpoint. But the counts of other nodes were late when
+        the script saved, and some scripts leave out the rest of the epoch in which they have saved.
+        """
+        totals = progress.totals()
+        if (missing := samples - totals.weighted) <= 0:
+            return False
+        self._run.begun_at = totals.samples + missing
+        return progress.add_script_checkpoint(missing * totals.steps // max(1, totals.samples), missing)
 
     def _is_behind(self, samples: int, progress: ProgressCounter) -> bool:
         """Return whether the run is new, and does not count a checkpoint of so many samples yet."""

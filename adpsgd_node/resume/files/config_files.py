@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import math
 import os
 import sys
@@ -53,6 +54,13 @@ class ConfigFiles:
             if self._kinds[kind] <= MAX_READS_OF_A_KIND:
                 self._read[path] = None
 
+    def may_have_read_model(self) -> bool:
+        """Return whether the script has read a file that may be a checkpoint; True if its reads were not watched."""
+        folders = {os.path.dirname(path) for path in self._read}
+        # safetensors reads in native code, so only the file with the script's position is seen.
+        is_beside = any(glob.glob("*.safetensors", root_dir=folder) for folder in folders)
+        return not self.folder or is_beside or any(map(_is_pickle_or_archive, list(self._read)))
+
     def found(self, script: str, modules: Collection[str]) -> dict[str, str]:
         """Return the files' paths, by names that are the same wherever the project lies on a machine.
 
@@ -92,6 +100,13 @@ class ConfigFiles:
             with contextlib.suppress(OSError, ValueError):
                 path = os.path.abspath(os.path.join(self.folder, str(word).rpartition("=")[2]))
                 yield os.path.realpath(path), path
+
+
+def _is_pickle_or_archive(path: str) -> bool:
+    if os.path.isfile(path):  # not a pipe
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            return file.read(2).startswith((b"PK", b"\x80"))
+    return False
 
 
 CONFIG_FILES = ConfigFiles()

@@ -49,6 +49,8 @@ class FileWatch:
         self.listeners: list[Callable[[str, bool], None]] = []
         """Each gets the real path of a file, and whether the script writes it. Reads end when the script has joined."""
         self.files: KeptFiles | None = None
+        self.before_save: list[Callable[[], None]] = []
+        """Each is called before the script writes a file that may be a checkpoint."""
         self.saves: Saves | None = None
         self.pid = 0
         """The process whose calls are reported. Forked workers inherit the replacements."""
@@ -59,6 +61,7 @@ class FileWatch:
         """Replace `torch.save(obj, f)` and safetensors' `serialize_file(tensors, filename)`."""
         target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
         self._report(lambda: self._change(_real_path(target), Change.OVERWRITE))
+        self._report(self._announce_save)
         result = save(*given, **named)
         if self.saves is not None:
             self.saves.saved(given[0] if given else named, target)
@@ -78,6 +81,8 @@ class FileWatch:
         # Before its training, a script may search for a free name in this way.
         is_refused = "x" in mode and not (files and files.has_joined) and os.path.exists(_real_path(file))
         path = not is_refused and self._report(lambda: self._change(_real_path(file), change))
+        if "b" in mode and "a" not in mode:
+            self._report(self._announce_save)
         opened = open_(file, mode, *given, **named)
         if path and files is not None:
             files.opened(path, opened)
@@ -129,6 +134,10 @@ class FileWatch:
             return report()
         finally:
             self._reporting.discard(thread)
+
+    def _announce_save(self) -> None:
+        for listener in list(self.before_save):
+            listener()
 
     def _notify(self, path: str, *, writes: bool) -> None:
         for listener in self.listeners if path else ():

@@ -34,6 +34,8 @@ _SCHEDULE = "whole schedule"
 _SCHEDULE_NUMBERS = "schedule"
 """Key of a digest of only the schedulers' numbers, without lists and texts. Releases up to 0.3.0 stored only this
 digest."""
+_RESUMED = "resumed by the script"
+"""Key that marks given settings which come from a checkpoint of the script's own, and so from within its schedule."""
 _PARAMETERS = ("params", "param_names")
 """Entries of a parameter group that are not settings."""
 _CONSTANT = ("weight_decay", "eps")
@@ -49,13 +51,17 @@ _steps: weakref.WeakKeyDictionary[Optimizer, LastStep] = weakref.WeakKeyDictiona
 """The last step of each optimizer."""
 
 
-def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any]) -> None:
-    """Note the settings of each group, and of the schedulers among `objects`, before a checkpoint changes them."""
+def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any], *, resumed: bool = False) -> None:
+    """Note the settings of each group, and of the schedulers among `objects`, before a checkpoint changes them.
+
+    resumed: whether the script has loaded a checkpoint of its own.
+    """
     for optimizer in optimizers:
         schedulers = [one for one in objects if hasattr(one, "optimizer")]
         states = [one.state_dict() for one in schedulers]
         numbers = [{key: value for key, value in state.items() if _is_numeric(value)} for state in states]
         schedule = {_SCHEDULE: _digest(_text(states)), _SCHEDULE_NUMBERS: _digest(repr(numbers))}
+        schedule |= {_RESUMED: ""} if resumed else {}
         _given[optimizer] = [_settings(group) | schedule for group in optimizer.param_groups]
 
 
@@ -88,6 +94,9 @@ def keep_changes(optimizer: Optimizer, entry: Mapping[str, Any], *, schedulers: 
             for key in _RATES:
                 group.pop(key, None)
             group.update({key: own[key] for key in _RATES if key in own})
+    if any(_RESUMED in settings for settings in (*earlier, *given_of(optimizer))):
+        # The script's values hold, as they belong to the position of its schedule. But they show no edit.
+        changes = {key: change for key, change in changes.items() if key in _RATES and key != "lr"}
     return changes, rescheduled
 
 

@@ -258,17 +258,21 @@ def resume(
     user: UserState,
     frozen: FrozenSaver,
     common: Mapping[str, Any] | None = None,
+    *,
+    from_save: bool = False,
 ) -> Restored:
     """Restore the state saved at `path`, and return what was restored. An empty path means that there is no file.
 
     The random number generators are not set here. Their saved states are in the result, for the loop to set at its
     first step. For `common`, see `restore`.
+
+    from_save: whether the script has loaded a checkpoint that it wrote in this run.
     """
     optimizers = training.optimizers
     by_script = any(float(state.get("step", 1)) > 0 for one in optimizers for state in list(one.state.values())[:1])
     rates = [[deepcopy(group.get("lr")) for group in optimizer.param_groups] for optimizer in optimizers]
     kept: list[Mapping[str, Any]] = []
-    note_given(optimizers, user.objects)
+    note_given(optimizers, user.objects, resumed=by_script or from_save)
     positions = [getattr(one, "last_epoch", None) for one in user.objects]
     averages = training.copies.averages
     if not (path or common) or not restore(path, optimizers, user, frozen, kept.append, common, averages=averages):

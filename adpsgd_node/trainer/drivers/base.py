@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.drivers.own_checkpoint import Position, ask_to_begin
 from adpsgd_node.trainer.loop import Loop
@@ -13,6 +14,8 @@ MEASURED_STEPS = 8
 """
 REFERENCE_STEPS = 50
 """Steps for which a node that has copied its model waits for the reference batch, before it converts `--steps`."""
+SMALL_LEAD = 0.02
+"""Part of its position by which a script may be ahead of the run without a message, as the nodes count with a delay."""
 READ_PART = 0.9
 """Part of the target that the samples of a stream must reach for its end to be the run's. News of the rest is late."""
 
@@ -25,19 +28,52 @@ class BaseDriver(LoopDriver):
         self.loop, self.is_between_epochs = loop, loop.is_between_epochs
         self.target_is_open = loop.host.target_steps > 0
 
-    def begin_at(self, samples: int, left: int = 0) -> None:
+    def begin_at(self, samples: int, left: int = 0, *, doubt: int = 0) -> bool:
+        loop = self.loop
+        saved, size = loop.restored.saved_epochs, loop.epoch_samples
+        # A script that is far ahead of its own save counts training from before the run, too.
+        if samples <= 0 or loop.steps.detached or (saved is not None and 0 < (saved + 1) * size < samples - doubt):
+            return False
+        if loop.stops_alone:
+            self._ask_to_begin(samples, left)
+        run = loop.run()
+        is_rest = left > 0 and 2 * abs(run.target - left) < size
+        if saved is None and (is_rest or 0 < run.target <= samples or not loop.stops_alone):
+            return False
+        if run.progress and samples - run.progress > doubt + max(SMALL_LEAD * samples, loop.steps.samples_at(2)):
+            self._report_lead(samples, run.progress)
+        return True
+
+    def _report_lead(self, samples: int, progress: int) -> None:
+        """Say that the script resumes beyond the run's model, and end it if the run would then lack that training."""
+        loop = self.loop
+        lead = f"the script resumes at {samples} samples, but the run's model has only {progress}"
+        remedy = (
+            "To train on from the script's checkpoint, stop all nodes, and start this one first, with --fresh, which "
+            "deletes nothing"
+        )
+        if loop.stops_alone and (loop.has_donor or loop.nodes() > 1 or loop.restored.saved_epochs is not None):
+            loop.check.warn(f"{lead}. This node trains the run's model, as a running node has it. {remedy}")
+            return
+        why = "this node has not seen the script save these weights in this run, or they were loaded after join()"
+        raise ConfigError(
+            f"{lead}, and {why if loop.stops_alone else 'allreduce resumes only from the checkpoints of nodes'}. "
+            f"{remedy}. To train on from the run's model, start the script without its checkpoint"
+        )
+
+    def _ask_to_begin(self, samples: int, left: int) -> None:
         loop = self.loop
         host = loop.host
-        if samples <= 0 or loop.steps.detached or not host.stops_alone:
-            return
         position = Position(loop.steps.steps_at(samples), samples, loop.epoch_samples, left)
 
         def ask() -> None:
-            if host.header.samples <= loop.steps.samples:  # else the checkpoint may be of this run's earlier script
+            # An unknown checkpoint may be that of an earlier script of this node, whose steps the run has counted.
+            if host.header.samples <= loop.steps.samples or loop.restored.saved_epochs is not None:
                 ask_to_begin(host.header, position, functools.partial(host.count, 0))
 
         host.source.relay((loop.passes.trained, -1), ask)  # rank 0 asks, and shows all ranks the run's progress
         loop.rates.run_began()
+        loop.place.run_began()
 
     def update_target(self) -> None:
         """Convert `--steps` to samples, once the usual size of a step is known.

@@ -54,14 +54,18 @@ class LoopDriver(abc.ABC):
         self.start_is_open = False
 
     @abc.abstractmethod
-    def begin_at(self, samples: int, left: int = 0) -> None:
-        """Let a new run begin at `samples`, where the script's own checkpoint has left off.
+    def begin_at(self, samples: int, left: int = 0, *, doubt: int = 0) -> bool:
+        """Let the run begin or continue at `samples`, where the script's own checkpoint has left off.
 
         All ranks call this, before their first step or a few steps later; these steps then count on top. It waits for
         the daemon, which may refuse; `run` then shows where the run is. With allreduce, a run always begins at 0.
 
         left: the samples that the script's loop has yet to train; 0 if not known. If the run's target is just that
             many, the run begins at 0.
+        doubt: by how much `samples` may be too high.
+
+        Returns whether `samples` is a position in the run; it is not in a run that has begun at 0 in spite of them.
+        Raises `ConfigError` if the run has kept an older model, and no other node could train what the script skips.
         """
 
     def jumps_to_epoch(self) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from adpsgd_node.source.loops import Epochs, epochs_of_loop
+from adpsgd_node.resume.files.config_files import CONFIG_FILES
+from adpsgd_node.source.loops import EpochCount, Epochs, epoch_count, loops_around_pass
 from adpsgd_node.trainer.drivers.base import BaseDriver
+from adpsgd_node.trainer.training import Restored
 
 
 class EpochDriver(BaseDriver):
@@ -12,19 +14,30 @@ class EpochDriver(BaseDriver):
     def first_epoch(self, size: int, shown: int, *, jumps: bool) -> tuple[int, bool]:
         """Return the epoch at which the loop begins, and whether the script has resumed by itself.
 
-        The first of these that is known decides: the epochs of an earlier loop over the model, the position of a
-        scheduler if it can be an epoch, the argument of `set_epoch`, and the variable of the script's loop. Without any
-        of them, a script that has resumed is taken to be in the run's epoch, and any other script in epoch 0.
+        The first of these that is known decides: the epochs of an earlier loop over the model, the variable of the
+        script's loop if the script's earlier saves show how it counts, the position of a scheduler if it can be an
+        epoch, the argument of `set_epoch`, and that variable by itself. Without any of them, a script that has resumed
+        is taken to be in the epoch of its save or else in the run's, and any other script in epoch 0.
         """
-        loop = self.loop
+        loop, place, saved = self.loop, self.loop.place, self.loop.restored.saved_epochs
+        if loop.passes.earlier_epochs:
+            return loop.passes.earlier_epochs, False
         scheduled, epochs = loop.rates.resumed_at(), Epochs()
         resumed = bool(scheduled or loop.restored.by_script)
-        if not loop.passes.earlier_epochs:
-            epochs = epochs_of_loop(scheduled, resumed=resumed)
-            self.begin_at(epochs.done * size, epochs.left * size)
+        count = place.first_round = epoch_count(loops_around_pass() if place.around_pass is None else place.around_pass)
+        if count is not None and (known := _epoch_by_saves(count, loop.restored)) is not None:
+            place.resumed_epoch = known * self.begin_at(known * size)
+            return known, True
+        if count is not None and (resumed or CONFIG_FILES.may_have_read_model()):
+            epochs = count.epochs(scheduled, resumed=resumed)
+        # The loop may count from 1 without showing it, so only a lead of more than one epoch is certain.
+        is_in_run = self.begin_at(epochs.done * size, epochs.left * size, doubt=size)
         run = loop.run().progress // size
-        if loop.passes.earlier_epochs:
-            first, resumed = loop.passes.earlier_epochs, False
+        if is_in_run and epochs.done > run + 1:
+            first = place.resumed_epoch = epochs.done
+        elif saved and resumed and count is None:
+            first = min(saved, shown or saved, scheduled or saved)
+            place.resumed_epoch = first * self.begin_at(first * size)
         elif 0 < scheduled <= run + 1:
             first = scheduled
         elif shown > 1 or (shown and resumed):  # a new loop may count from 1
@@ -54,8 +67,8 @@ class EpochDriver(BaseDriver):
     def resume_at_step(self, step: int) -> int:
         """Move the run to the step at which the script has resumed; return how many steps that leaves untrained.
 
-        A new run begins at that step. After a restart, the model is that of the node's checkpoint instead, which may be
-        older than the script's. Other nodes then train the steps in between, but a single node can only count them.
+        A new run begins at that step, and so does one that has taken the script's checkpoint. Otherwise the run may be
+        a little behind. Other nodes then train the steps in between, but a single node can only count them.
         """
         loop = self.loop
         self.begin_at(samples := loop.steps.samples_at(step))
@@ -64,3 +77,17 @@ class EpochDriver(BaseDriver):
             return 0
         loop.host.count(missing)
         return loop.steps.steps_at(missing)
+
+
+def _epoch_by_saves(count: EpochCount, restored: Restored) -> int | None:
+    """Return the run's epoch at which a loop has resumed, by the script's earlier saves; None if not known."""
+    saved = restored.saved_epochs
+    if saved and count.left and saved + count.left == restored.loop_epochs:  # as with `range(epochs - done)`
+        return saved
+    if restored.loop_start is None or count.is_at_written_start:
+        return None
+    epoch = count.value - restored.loop_start
+    if epoch <= 0:
+        return 0 if saved == 0 else None
+    # A script may repeat the epoch of its save. A loop that is further behind is that of a later stage.
+    return saved if saved is not None and epoch < saved - 1 else epoch

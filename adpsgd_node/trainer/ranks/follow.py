@@ -275,7 +275,7 @@ def follow(
             link.send(Ready())
             go = link.receive(Go, None)
             frozen = FrozenSaver(inventory, "")
-            restored = resume(go.restore, training, user, frozen).with_origin(go)
+            restored = resume(go.restore, training, user, frozen, from_save=bool(go.saved_epochs)).with_origin(go)
             load_copy(inventory.model, link.take_descriptors()[0])
             frozen_rows.whole()
             frozen_rows.take_back()

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import runpy
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from adpsgd_node.source.loops import Epochs, epochs_of_loop
+from adpsgd_node.source.loops import Epochs, epoch_count, loops_around_pass
 
 
 @pytest.mark.parametrize(
@@ -23,12 +24,22 @@ from adpsgd_node.source.loops import Epochs, epochs_of_loop
         ("for e in range(12):\n if e >= first:\n  for step in range(3, 9): look()", 6, 0, (6, 6)),
         ("epoch = first\nwhile epoch < 12:\n look()\n epoch += 1", 6, 0, (6, 6)),
         ("epoch = first\nwhile epoch < 12:\n epoch += 1\n look()", 6, 0, (6, 6)),
+        # any name will do if each round has a pass
+        ("for i in range(first, 12):\n for batch in look(): pass", 6, 0, (6, 6)),
+        ("def train():\n for batch in look(): pass\nfor lap in range(first, 12):\n train()", 6, 0, (6, 6)),
+        ("for i in range(first, 12):\n for phase in ('train', 'test'):\n  for batch in look(): pass", 6, 0, (6, 6)),
+        ("n = first\nwhile n < 12:\n for batch in look(): pass\n n += 1", 6, 0, (6, 6)),
+        ("laps = range(first, 12)\nfor i in laps:\n for batch in look(): pass", 6, 0, (6, 0)),
         # whole new loops, after the script has loaded an optimizer or a scheduler
         ("for epoch in range(12): look()", 0, 6, (0, 12)),
         ("for epoch in range(1, 13): look()", 0, 6, (0, 0)),
         ("for epoch in range(first, args.epochs + 1): look()", 1, 0, (0, 12)),
         ("epoch = 0\nwhile epoch < 12:\n epoch += 1\n look()", 0, 0, (0, 0)),
         # loops over something else
+        ("n = first\nwhile n < 12:\n for batch in look(): n += 1", 6, 0, (0, 0)),
+        ("for n in range(first, 12):\n for batch in islice(look(), 4): pass", 6, 0, (0, 0)),
+        ("for n in range(first, 12):\n batch = next(iter(look()))", 6, 0, (0, 0)),
+        ("for fold in range(first, 12):\n for i in range(3):\n  for batch in look(): pass", 6, 0, (0, 3)),
         ("for seed in range(3, 6): look()", 0, 0, (0, 0)),
         ("for epochs in (5, 10): look()", 0, 0, (0, 0)),
         ("steps_per_epoch = 50\nfor step in range(first, steps_per_epoch): look()", 6, 6, (0, 0)),
@@ -40,5 +51,11 @@ def test_the_loop_shows_the_epochs_that_are_done_and_left(
     found: list[Epochs] = []
     (script := tmp_path / "train.py").write_text(loop + "\n")
     names = {"first": first, "args": SimpleNamespace(epochs=12)}
-    runpy.run_path(str(script), names | {"look": lambda: found.append(epochs_of_loop(scheduled, resumed=True))})
+
+    def look() -> list[int]:
+        count = epoch_count(loops_around_pass())
+        found.append(Epochs() if count is None else count.epochs(scheduled, resumed=True))
+        return [0]
+
+    runpy.run_path(str(script), names | {"look": look, "islice": islice})
     assert found[0] == expected

@@ -7,6 +7,7 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ from adpsgd_node.core.joining.adoption import Offer, RunProgress
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import NewestCheckpoint
+from adpsgd_node.daemon.checkpoint.script_checkpoint import ScriptCheckpoint
 from adpsgd_node.daemon.joining.adopt import RELAY_PATIENCE_S, Adopter, Origin, TrainedElsewhere
 from adpsgd_node.errors import ModelMissingError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
@@ -29,6 +31,7 @@ RUNS = 300
 
 async def first_parameters(node: Any, **parts: Any) -> Origin:
     """Run an `Adopter` with these parts; `node` asks the peers and fetches from them."""
+    parts["restorer"].of_script = ScriptCheckpoint(Path("unread"))
     adopter = Adopter(
         peer_offers=node, fetcher=node, move_old_files_aside=lambda: asyncio.sleep(0), cold_start_timeout_s=30, **parts
     )

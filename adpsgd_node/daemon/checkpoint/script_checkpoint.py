@@ -1,0 +1,70 @@
+"""Find out whether the script has resumed from a checkpoint that it wrote in this run, and how new that one is.
+
+Such a checkpoint competes with those of the nodes: the node offers its progress to the others as that of a checkpoint
+of its own, and if it is the newest, the script's parameters become the run's model.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from adpsgd_node.checkpoint.store import Checkpoint
+from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.resume.saves import Save, find_save, read_saves
+from adpsgd_node.wire.trainer import Go, Ready
+
+
+class ScriptCheckpoint:
+    """What the record of `resume.saves` says of a node's present script."""
+
+    def __init__(self, folder: Path) -> None:
+        """folder: the node's `SCRIPT_FOLDER`."""
+        self.competes = True
+        """False with allreduce, whose nodes can share only the optimizer state of a node's checkpoint."""
+        self.loaded: Save | None = None
+        """The save from which the script has resumed; None if there is none, or the script has not joined yet."""
+        self._folder = folder
+        self._latest: Save | None = None
+        self._ready: Ready | None = None
+
+    def read(self, ready: Ready | None = None) -> None:
+        """Read the record from the disk. ready: the message of a script that has joined since the last call."""
+        saves, ready = read_saves(self._folder), ready or self._ready
+        self.loaded = None if ready is None else find_save(saves, ready.weights, ready.optimizer)
+        self._latest, self._ready = saves[-1] if saves else None, ready
+
+    @property
+    def has_saved_weights(self) -> bool:
+        """Whether the script's weights are those of `loaded`, which may have been recognized by the optimizer alone."""
+        return self.loaded is not None and self._ready is not None and self._ready.weights in self.loaded.weights
+
+    def beyond(self, checkpoint: Checkpoint | None) -> Save | None:
+        """Return the script's save if it is newer than this checkpoint of the node.
+
+        A script that has not joined yet may be loading its latest save, so that counts, and other nodes wait for it.
+        """
+        save = self._latest if self._ready is None else self.loaded
+        samples = 0 if checkpoint is None else checkpoint.manifest.run_samples
+        return save if self.competes and save is not None and save.samples > samples else None
+
+    def newest(self, checkpoint: Checkpoint | None) -> RunProgress | None:
+        """Return the progress of the script's save or of this checkpoint, whichever is newer; None without either."""
+        if (save := self.beyond(checkpoint)) is not None:
+            return RunProgress(save.samples, save.steps)
+        return None if checkpoint is None else checkpoint.manifest.run_progress
+
+    def has_newer_optimizer(self, checkpoint: Checkpoint | None) -> bool:
+        """Return whether the script has loaded an optimizer state that this checkpoint's must not replace."""
+        save = self.beyond(checkpoint)
+        return save is not None and self._ready is not None and self._ready.optimizer in save.optimizer
+
+    def tell(self, go: Go) -> Go:
+        """Add what the script's loop needs to find its place in the run."""
+        known = self.loaded or self._latest
+        return replace(
+            go,
+            saved_epochs=() if self.loaded is None else (self.loaded.epochs,),
+            loop_start=() if known is None or known.loop_start is None else (known.loop_start,),
+            loop_epochs=0 if known is None else known.loop_epochs,
+        )

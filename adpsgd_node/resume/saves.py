@@ -1,0 +1,87 @@
+"""Record how far the run was whenever the script saved, so that its own checkpoint is recognized after a restart.
+
+A *save* is known by digests of the weights and of the optimizers' state (`fingerprint`), and not by its file. So the
+script may rename or copy that file, and load it by any library, while another experiment's file of the same name is not
+taken for it. The script appends to the record, and the daemon reads it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+SAVES_FILE = "saves.jsonl"
+FORMAT = 1
+MAX_FILE_BYTES = 2 << 20
+"""Size of the record, about 8,000 saves, at which its older half is dropped."""
+MAX_NUMBER = 1 << 60
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Save:
+    """The training at a moment at which the script has saved. One without samples has the script's initial values."""
+
+    weights: list[str]
+    optimizer: list[str]
+    """Digests of the weights and of the optimizers' state: as they were, and rounded to 16 bits."""
+    steps: int = 0
+    samples: int = 0
+    extra: int = 0
+    """The run's counters; see `Totals`."""
+    epochs: int = 0
+    """The run's epochs that the script had completed."""
+    loop_start: int | None = None
+    """The value that the variable of the script's loop over epochs has in the run's first epoch, if that is known."""
+    loop_epochs: int = 0
+    """The run's epochs at the end of that loop; 0 if not known."""
+
+
+def add_save(folder: Path, save: Save) -> None:
+    """Append to the record in a node's `SCRIPT_FOLDER`. Raises `OSError`."""
+    with (folder / SAVES_FILE).open("a") as file:
+        file.write(_line(save))
+        is_full = file.tell() > MAX_FILE_BYTES
+    if is_full:
+        saves, temporary = read_saves(folder), folder / f".{SAVES_FILE}.tmp"
+        temporary.write_text("".join(map(_line, [*saves[:1], *saves[len(saves) // 2 :]])))
+        os.replace(temporary, folder / SAVES_FILE)
+
+
+def read_saves(folder: Path) -> list[Save]:
+    """Return the undamaged entries of the record, the oldest first; none if it cannot be read."""
+    saves = []
+    with contextlib.suppress(OSError), (folder / SAVES_FILE).open("rb") as file:
+        for line in file.read(2 * MAX_FILE_BYTES).splitlines():
+            with contextlib.suppress(ValueError, TypeError, RecursionError):
+                match json.loads(line):
+                    case {"format": version, **fields} if version == FORMAT and _is_sound(save := Save(**fields)):
+                        saves.append(save)
+    return saves
+
+
+def find_save(saves: Sequence[Save], weights: str, optimizer: str) -> Save | None:
+    """Return the save from which a script with these digests has resumed; None if it has not, or from another file.
+
+    The optimizer's state counts only if the weights are unknown, as when a script resumes from their moving average.
+    """
+    found = [save for save in saves if weights and weights in save.weights]
+    found = found or [save for save in saves if optimizer and optimizer in save.optimizer]
+    # Values that have not changed between two saves prove only the earlier training. Of two saves without a step in
+    # between, the later one knows that the epoch is complete.
+    save = min(reversed(found), key=lambda save: save.samples, default=None)
+    return save if save is not None and save.samples else None
+
+
+def _line(save: Save) -> str:
+    # The line break comes first, so that a line which a kill has cut off does not damage the next one.
+    return "\n" + json.dumps({"format": FORMAT, **asdict(save)}, separators=(",", ":"))
+
+
+def _is_sound(save: Save) -> bool:
+    numbers = save.steps, save.samples, save.extra, save.epochs, save.loop_start or 0, save.loop_epochs
+    are_counts = all(type(number) is int and 0 <= number < MAX_NUMBER for number in numbers)
+    return are_counts and save.extra <= save.samples and type(save.weights) is type(save.optimizer) is list

@@ -1,0 +1,61 @@
+"""Keep where a script's loop lies in the run, and record it with each checkpoint that the script saves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from adpsgd_node.core.loop.steps import Steps
+from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.resume.fingerprint import Fingerprint
+from adpsgd_node.resume.save_watch import SaveWatch
+from adpsgd_node.source.loops import EpochCount
+from adpsgd_node.source.syntax import Loop
+from adpsgd_node.trainer.progress import Progress
+
+
+class ScriptPlace:
+    """The place of one loop. It outlives the loop's drivers, which fill it in."""
+
+    def __init__(self, steps: Steps, header: Header, progress: Callable[[], Progress]) -> None:
+        self.around_pass: Sequence[Loop] | None = None
+        """`loops_around_pass` for a first pass that began before the script joined; else None."""
+        self.first_round: EpochCount | None = None
+        """The first round of the script's loop over epochs; None if no such loop was found."""
+        self.resumed_epoch = 0
+        """The run's epoch at which the script has resumed, if that holds even where the run has not come as far."""
+        self._steps, self._header, self._progress = steps, header, progress
+        self._watch: SaveWatch | None = None
+        self.run_began()
+
+    def watch_saves(self, folder: str, fingerprint: Fingerprint | None, *, has_resumed: bool) -> None:
+        """Begin to record the script's saves, on rank 0 of a node that keeps files; see `SaveWatch`."""
+        if folder and fingerprint is not None:
+            self._watch = SaveWatch(Path(folder), fingerprint, self._of_save, has_resumed=has_resumed)
+
+    def run_began(self) -> None:
+        """Note the run's counts apart from this node's. The daemon adds this node's latest steps only with a delay."""
+        header = self._header
+        self._others = header.global_steps - header.step, header.global_samples - header.samples
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+    def _of_save(self) -> dict[str, int]:
+        """Return the fields of a `Save` that say where the training is; none before the script's first real step."""
+        if not self._steps.made:
+            return {}
+        run, passes, first = self._progress(), self._steps.passes, self.first_round
+        place = {
+            "steps": max(run.steps, self._others[0] + self._header.step),
+            "samples": max(run.samples, self._others[1] + self._header.samples),
+            "extra": max(0, run.extra_samples),
+            "epochs": 0 if passes.current is None else passes.epoch + passes.current.closed,
+        }
+        if first is not None and first.value >= passes.first_epoch:
+            place["loop_start"] = first.value - passes.first_epoch
+        if first is not None and first.left:
+            place["loop_epochs"] = passes.first_epoch + first.left
+        return place
