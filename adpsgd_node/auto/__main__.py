@@ -30,12 +30,14 @@ from types import CodeType, ModuleType
 from adpsgd_node.auto import batch_reader, children
 from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.counters import rewriting
-from adpsgd_node.auto.libraries import LIBRARIES
+from adpsgd_node.auto.libraries import LIBRARIES, patch_library
+from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.resume.files.config_files import CONFIG_FILES
 from adpsgd_node.resume.files.file_watch import WATCHED, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
+from adpsgd_node.system.library_names import lacking_behind
 from adpsgd_node.system.patches import Patch
 
 SEEDED = ("random", "numpy.random", "torch")
@@ -63,6 +65,7 @@ def main() -> None:
         watch_files(script_folder())
         children.watch_children()
         rewriting.rewrite_imports()
+        rewriting.rewrite_main_files()
     CONFIG_FILES.watch()
     if os.isatty(0) and not os.isatty(1):
         Patch.TERMINAL.put(os, "get_terminal_size", _terminal_size)
@@ -79,6 +82,10 @@ def main() -> None:
         if (wording := sys.modules.get("adpsgd_node.trainer.reporting.unchanged_script")) is not None:
             wording.reword_error(error)
         _end(error)
+        if lacking := lacking_behind(error):
+            raise ConfigError(f"adpsgd-node cannot follow this script: {lacking}") from error
+        for message in LOST.messages.values() if not isinstance(error, ConfigError) else ():
+            error.add_note(f"This may be the cause: {message}")
         raise
     _end(None)
 
@@ -91,7 +98,7 @@ def _watch_imports(run: str, *, patches: bool) -> None:
         if module.__name__ in SEEDED:
             seed_first(module, run)
         if module.__name__ in patched:
-            patched[module.__name__](module, run)
+            patch_library(module, run)
 
     AfterImport(dict.fromkeys((*SEEDED, *patched)), imported).start()
 

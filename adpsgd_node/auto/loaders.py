@@ -46,7 +46,7 @@ That method calls `_get_iterator`, whose patch must not begin the same pass a se
 
 def patch_loaders(begin_pass: BeginPass) -> None:
     """Make `begin_pass` return the iterator of each pass over a DataLoader."""
-    create, own_iter, get_iterator = DataLoader.__init__, DataLoader.__iter__, DataLoader._get_iterator
+    create, own_iter = DataLoader.__init__, DataLoader.__iter__
 
     def iterate(loader: DataLoader[Any]) -> Iterator[Any]:
         _thread.in_own_iter = True
@@ -69,6 +69,10 @@ def patch_loaders(begin_pass: BeginPass) -> None:
     @Patch.PASSES.over(DataLoader, "__iter__")
     def patched_iter(loader: DataLoader[Any]) -> Iterator[Any]:
         return kept_iterator(loader) or begin_pass(loader, iterate)
+
+    if not hasattr(DataLoader, "_get_iterator"):  # then no subclass can call it either
+        return
+    get_iterator = DataLoader._get_iterator
 
     @Patch.PASSES.over(DataLoader, "_get_iterator")
     def patched_get_iterator(loader: DataLoader[Any]) -> Iterator[Any]:

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.auto.choice import choose, join_with
+from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.auto.plain_loop import WATCH
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.reporting.unchanged_script import callback_lines, mark_unchanged
@@ -30,6 +31,7 @@ def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader
     """
     mark_unchanged(callback_lines(framework))
     choice = choose(optimizers, model)
+    LOST.check()
     WATCH.announce(choice.model, optimizers, loader)
     node, joined = join_with(choice, optimizers, model, **options)
     WATCH.framework_joined(node, joined, optimizers)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import pickle
+import runpy
 import subprocess
 import sys
 import traceback
@@ -163,3 +164,16 @@ print(*set(sys.modules) - before)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["colorsys"]
+
+
+@pytest.mark.parametrize(("name", "sites"), [("__main__", {"i", "n"}), ("settings", set())])
+@pytest.mark.parametrize("as_module", [False, True])
+def test_an_installed_file_is_rewritten_if_runpy_runs_it_as_main(tmp_path, monkeypatch, as_module, name, sites) -> None:
+    (path := tmp_path / "site-packages" / "recipe.py").parent.mkdir()
+    path.write_text(COUNTING)
+    monkeypatch.syspath_prepend(path.parent)
+    monkeypatch.setattr(runpy, "_run_code", runpy._run_code)
+    rewriting.rewrite_main_files()
+    ran = runpy.run_module("recipe", run_name=name) if as_module else runpy.run_path(str(path), run_name=name)
+    assert (ran["__file__"], ran["count"](torch.zeros(()), 3)) == (str(path), 4)
+    assert {found.variable for found in site.SITES.values()} == sites
