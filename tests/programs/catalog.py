@@ -25,6 +25,8 @@ class Program:
     last_file: str
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
+    accumulates: bool = False
+    """Whether each step has a fixed number of micro-batches, which the nodes must divide."""
 
     @property
     def package(self) -> str:
@@ -84,6 +86,7 @@ PROGRAMS = (
             --train.lr_warmup_steps 30 --optimizer '{class_path: torch.optim.AdamW, init_args: {lr: 0.005}}'""",
         loss=r"Final evaluation \| val loss: ([\d.]+)",
         last_file="out/final/lit_model.pth",
+        accumulates=True,
     ),
     Program(
         name="trl",
@@ -95,6 +98,7 @@ PROGRAMS = (
             --lora_target_modules all-linear --gradient_checkpointing false {TRAINER}""",
         loss=TRAINER_LOSS,
         last_file="out/adapter_model.safetensors",
+        accumulates=True,
     ),
     Program(
         name="llamafactory",
@@ -106,5 +110,29 @@ PROGRAMS = (
             --template empty --dataset_dir . --dataset train --eval_dataset test {TRAINER}""",
         loss=TRAINER_LOSS,
         last_file="out/adapter_model.safetensors",
+        accumulates=True,
+    ),
+    Program(
+        name="torchtune",
+        project="torchtune",
+        script="`tune run lora_finetune_single_device`",
+        packages=("torchtune==0.6.1", "torchao==0.10.0", "torchdata==0.11.0", *TORCHVISION),
+        prepare="python torchtune_task.py",
+        command="tune run lora_finetune_single_device --config torchtune.yaml",
+        evaluate="python torchtune_task.py",
+        loss=r"held-out loss: ([\d.]+)",
+        last_file="out/epoch_0/adapter_model.pt",
+        accumulates=True,
+    ),
+    Program(
+        name="axolotl",
+        project="Axolotl",
+        script="`-m axolotl.cli.train`, with LoRA",
+        packages=("axolotl==0.19.0", *TORCH),
+        prepare="python make_text.py sentences",
+        command="python -m axolotl.cli.train axolotl.yaml",
+        loss=TRAINER_LOSS,
+        last_file="out/adapter_model.safetensors",
+        accumulates=True,
     ),
 )

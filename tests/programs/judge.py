@@ -16,6 +16,8 @@ RATE_TOLERANCE = 0.005
 """Relative to the highest rate of a parameter group."""
 MOST_SAMPLES, LEAST_SAMPLES = 0.9, 0.98
 """Parts of one machine's samples: the most that one node may train, and the least that both must."""
+MOST_DIVIDED_SAMPLES = 0.6
+"""The most that one node may train of a program that accumulates gradients."""
 LOSS_MARGIN = 1.05
 """Single runs of tiny models differ by a few percent, so this only finds a training that is broken."""
 MAX_DISAGREEMENT = 0.001
@@ -76,7 +78,7 @@ def warnings_in(log: str) -> list[str]:
 def faults(program: Program, result: Result) -> Iterator[str]:
     """Yield a sentence for each way in which the nodes have not trained as one machine."""
     alone = result.alone
-    if result.most_samples > MOST_SAMPLES:
+    if result.most_samples > (MOST_DIVIDED_SAMPLES if program.accumulates else MOST_SAMPLES):
         yield f"one node has trained {result.most_samples:.0%} of one machine's samples"
     if (together := sum(node.batches for node in result.nodes) / alone.batches) < LEAST_SAMPLES:
         yield f"both nodes together have trained only {together:.0%} of one machine's samples"

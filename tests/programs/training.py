@@ -26,6 +26,7 @@ VARIABLES = {
     "PYTHONPATH": str(HERE / "observer"),
     "CUDA_VISIBLE_DEVICES": "",
     "TORCHDYNAMO_DISABLE": "1",  # litgpt would compile for longer than it trains
+    "AXOLOTL_DO_NOT_TRACK": "1",
     "DO_NOT_TRACK": "1",
     "GRADIO_ANALYTICS_ENABLED": "False",
     "HF_HUB_DISABLE_TELEMETRY": "1",

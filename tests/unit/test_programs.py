@@ -48,6 +48,12 @@ def test_each_difference_from_one_machine_is_a_fault(changes: dict, words: str) 
     assert words in fault
 
 
+@pytest.mark.parametrize(("accumulates", "batches", "count"), [(True, 60, 0), (True, 61, 1), (False, 61, 0)])
+def test_a_program_that_accumulates_must_nearly_halve_a_nodes_samples(accumulates, batches, count) -> None:
+    result = replace(GOOD, nodes=[machine(50), machine(batches)])
+    assert len(list(faults(replace(PROGRAM, accumulates=accumulates), result))) == count
+
+
 def test_the_options_and_warnings_of_both_nodes_are_read_once() -> None:
     line = "10:00:00 WARNING a from-script: it lags. Start the nodes with {}, this one as: adpsgd-node up --auto x\n"
     log = 2 * (line.format("--epochs 3") + line.format("--epochs 3 --counter 'm:s[0]'"))
