@@ -6,6 +6,8 @@ the outcome: in the order of the agreement and the script's last save.
 A call of `torch.save` or of safetensors saves a model if it writes a tensor that has the shape of one of the model's
 weights. The content of other pickles and archives is not known, so these count only if the script has no such call.
 
+A script may also go back to an earlier epoch after the agreement. That shows in the values of its weights.
+
 This module is imported while torch is, so it must not import the trainer before the script has joined.
 """
 
@@ -22,6 +24,7 @@ from adpsgd_node.resume.files.file_watch import WATCHED, is_called_by_node
 if TYPE_CHECKING:
     from torch import nn
 
+    from adpsgd_node.auto.agreed_weights import AgreedWeights
     from adpsgd_node.trainer.node import Node
 
 MAX_FILES = 16
@@ -35,6 +38,8 @@ class _Save:
     path: str
     step: int | None
     """The node's step at that time; None if the nodes had agreed already."""
+    differs: bool = False
+    """Whether the nodes had agreed, but on other weights than these."""
 
 
 class SavedModels:
@@ -42,6 +47,10 @@ class SavedModels:
 
     def __init__(self) -> None:
         self._node: Node | None = None
+        self._model: nn.Module | None = None
+        self._agreed: AgreedWeights | None = None
+        self._loaded_early = False
+        """Whether the script has loaded other weights between its last step and the agreement."""
         self._pid = self._elements = 0
         self._shapes: set[tuple[int, ...]] = set()
         self._models, self._others = deque[_Save](maxlen=MAX_FILES), deque[_Save](maxlen=MAX_FILES)
@@ -52,9 +61,15 @@ class SavedModels:
         """Begin to note the saves of the model with which the script has joined."""
         from torch.nn.parameter import is_lazy
 
+        from adpsgd_node.auto.agreed_weights import AgreedWeights
         from adpsgd_node.resume.model_copy import weight_shapes
+        from adpsgd_node.trainer.node import when_agreed
 
-        self._node, self._pid = node, os.getpid()
+        def agreed(has_loaded: bool) -> None:
+            self._agreed, self._loaded_early = AgreedWeights(model), has_loaded
+
+        when_agreed(node, agreed)
+        self._node, self._model, self._pid = node, model, os.getpid()
         parameters = [one for one in model.parameters() if not is_lazy(one)]
         self._shapes = weight_shapes(model)
         self._elements = sum(one.numel() for one in parameters if one.requires_grad)
@@ -66,6 +81,7 @@ class SavedModels:
         from adpsgd_node.resume.model_copy import has_weight
 
         if has_weight(content, self._shapes):
+            save.differs = self._agreed is not None and self._agreed.differ_from(content)
             self._in_memory = None if save.path else save
             if save.path:
                 self._models.append(save)
@@ -84,8 +100,8 @@ class SavedModels:
             if (old := _path_of(source)) and (save.path == old or save.path.startswith(old + os.sep)):
                 save.path = _path_of(target) + save.path.removeprefix(old)
 
-    def report(self) -> None:
-        """Report a last saved model that is from before the nodes agreed. Call this when the script has ended."""
+    def report(self, *, succeeded: bool = True) -> None:
+        """Report a last model of the script that is not the run's. Call this when the script has ended."""
         from adpsgd_node.trainer.node import final_result
         from adpsgd_node.trainer.reporting.warning import inform, warn
 
@@ -93,9 +109,14 @@ class SavedModels:
             return
         saves = self._models or [save for save in self._others if self._may_be_model(save.path)]
         last = next((save for save in reversed(saves) if os.path.exists(save.path)), None)
+        when, where = "was written before the nodes agreed", f"The run's model is in {result.path or node.output}"
+        if succeeded and (fact := self._other_weights(last)):  # after an error, the device may be lost
+            inform(
+                f"{fact}. If these weights are of an earlier epoch, such as this node's own best, each machine has "
+                f"its own model. {where}"
+            )
         if last is None or last.step is None:
             return
-        when, where = "was written before the nodes agreed", f"The run's model is in {result.path or node.output}"
         if not self._models:
             inform(f"{last.path} {when}, so a model in that file is this node's own model. {where}")
             return
@@ -103,6 +124,16 @@ class SavedModels:
         is_meant_as_final = last.step == node.step and not result.best and node.progress.fraction in (0, 1)
         tell = warn if is_meant_as_final else inform
         tell(f"the script's last saved model, {last.path}, {when}, so it is this node's own model. {where}")
+
+    def _other_weights(self, last: _Save | None) -> str:
+        """Say where the script has put other weights in place of its trained ones; empty if it has not."""
+        if self._loaded_early:
+            return "the script has loaded other weights after its last step, which went into the final averaging"
+        if last is not None and last.differs:
+            return f"the script's last saved model, {last.path}, has other weights than the nodes have agreed on"
+        if self._agreed is not None and self._agreed.differ_from(self._model):
+            return "the script has given its model other weights after the nodes agreed"
+        return ""
 
     def _now(self, target: object) -> _Save | None:
         """Return the record of a save at this moment; None unless the script itself saves, after it has joined."""

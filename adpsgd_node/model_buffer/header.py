@@ -191,6 +191,8 @@ class Header(ctypes.Union):
     """Number of samples in these steps."""
     loss = _Field(_TRAINER + 32, REAL, float)
     """Last logged loss; NaN until there is one."""
+    loss_is_sum = _Field(_TRAINER + 720, WHOLE, int)
+    """Whether `loss` is a sum over tokens or samples. It then still reveals a jump or NaN, but is not shown."""
     accuracy = _Field(_TRAINER + 40, REAL, float)
     """Last logged accuracy; NaN until there is one."""
     non_finite = _Field(_TRAINER + 48, WHOLE, int)
@@ -447,6 +449,11 @@ class Header(ctypes.Union):
     def sample_weight(self) -> float:
         """How much a sample of this node counts toward the run's progress."""
         return (self.weight or 1.0) * (self.own_weight or 1.0)
+
+    @property
+    def shown_loss(self) -> float:
+        """The loss for the user and for other nodes; NaN if it is not known."""
+        return float("nan") if self.loss_is_sum else self.loss
 
     def add_remark(self, remark: str) -> None:
         """Append a clause to `remarks`, unless `remarks` contains it already."""

@@ -36,6 +36,11 @@ class Patch(enum.Enum):
     OPTIMIZERS = Scope.AUTO, "`Optimizer.__init__`", "find the script's optimizers"
     BACKWARD = Scope.AUTO, "`torch.autograd.backward`", "join at the first backward pass, and read the loss"
     GRAD_SCALER = Scope.AUTO, "`GradScaler.scale` and `GradScaler.update`", "report the loss without the scale"
+    CLIPPING = (
+        Scope.AUTO,
+        "`clip_grad_norm_`, `clip_grad_value_`, `clip_grads_with_norm_` and `GradScaler.unscale_`",
+        "tell these from a script that divides a summed gradient",
+    )
     FIRST_STEP = Scope.AUTO, "`step` of a new optimizer", "join or finish before its first step"
     PASSES = (
         Scope.AUTO,

@@ -133,6 +133,7 @@ class Node:
         self._agreed: Agreed | None = None
         """The daemon's description of the run's final model; None until the nodes' models agree."""
         self._result: Result | None = None
+        self._on_agreed: Callable[[bool], None] = lambda _: None
         self._attached = True
         self._released = False
         """Whether the model's tensors were moved out of the model buffer."""
@@ -401,7 +402,9 @@ class Node:
         with torch.inference_mode(False):  # the script may go on training the model
             try:
                 self._loop.finish()
+                has_loaded = self._loads.has_other_weights()
                 self._result = self._finish()
+                self._on_agreed(has_loaded)
             finally:
                 if self._attached:
                     self._leave(TrainerState.FINISHED if self._result else TrainerState.NONE)
@@ -816,14 +819,20 @@ def noticed_pause(node: Node, what: str) -> AbstractContextManager[None]:
     return node._pauses.pause(what)
 
 
-def note_loss(node: Node, loss: SupportsFloat) -> None:
+def note_loss(node: Node, loss: SupportsFloat, *, is_sum: bool = False) -> None:
     """Report a loss that `--auto` has found. Unlike `Node.log`, this does not imply that a step has ended."""
+    node._header.loss_is_sum = is_sum
     node._script_log.note({"loss": loss})
 
 
 def before_load(node: Node, report_loss: Callable[[], None]) -> None:
     """Call `report_loss` when the script loads weights, as the latest loss decides whether they stay."""
     node._loads.report_loss = report_loss
+
+
+def when_agreed(node: Node, agreed: Callable[[bool], None]) -> None:
+    """Call `agreed` once the script has the run's model, with whether it had loaded weights after its last step."""
+    node._on_agreed = agreed
 
 
 def add_remark(node: Node, remark: str) -> None:

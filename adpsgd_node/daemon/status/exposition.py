@@ -43,7 +43,7 @@ class Exposition:
         node, model_buffer = self._node, self._node.training.model_buffer
         header = model_buffer.header if model_buffer else None
         steps, samples = node.training.progress()
-        loss, accuracy = (header.loss, header.accuracy) if header else (math.nan, math.nan)
+        loss, accuracy = (header.shown_loss, header.accuracy) if header else (math.nan, math.nan)
         self._metrics.trained(steps=steps, samples=samples, loss=loss, accuracy=accuracy)
         self._metrics.logged(header.logged.entries() if header else ())
         totals = swim.progress.totals()

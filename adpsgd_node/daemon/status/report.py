@@ -193,7 +193,7 @@ class StatusReporter:
             step=steps,
             samples=samples,
             samples_per_s=self._history.samples_per_s(now, swim),
-            loss=header.loss if header else float("nan"),
+            loss=header.shown_loss if header else float("nan"),
             accuracy=header.accuracy if header else float("nan"),
             exchanges_initiated=node.statistics.exchanges[Role.INITIATOR],
             exchanges_responded=node.statistics.exchanges[Role.RESPONDER],
@@ -258,7 +258,7 @@ class StatusReporter:
         model_buffer = node.training.model_buffer
         return Reading(
             step=node.training.progress()[0],
-            loss=model_buffer.header.loss if model_buffer else float("nan"),
+            loss=model_buffer.header.shown_loss if model_buffer else float("nan"),
             samples_per_s=self._history.samples_per_s(now, swim),
             progress=node.run_store.progress(),
             left_s=self.summary.left_s,
@@ -269,7 +269,7 @@ class StatusReporter:
     def _self_report(self, now: float) -> SelfReport:
         """Return what this node reports about itself to the others."""
         node = self._node
-        loss = node.training.model_buffer.header.loss if node.training.model_buffer else math.nan
+        loss = node.training.model_buffer.header.shown_loss if node.training.model_buffer else math.nan
         age_s = node.checkpointing.age_s(now)
         found = self.findings(now)
         peer, exchanged_age_s = node.encounters.latest_of(node.config.name, now)

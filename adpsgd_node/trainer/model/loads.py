@@ -103,6 +103,11 @@ class LoadWatch:
             self._header.replaced = self._replaced = request
         self._history.stepped()
 
+    def has_other_weights(self) -> bool:
+        """Return whether the script has loaded weights since its last step that differ from the trained ones."""
+        pairs = zip(self._weights, self._before or (), strict=False)
+        return any(not torch.equal(now.detach().cpu(), was.to(now.dtype)) for now, was in pairs)
+
     def close(self) -> None:
         """Stop watching; weights that were loaded after the last step stay. May be called again."""
         for handle in self._handles:

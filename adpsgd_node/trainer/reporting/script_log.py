@@ -46,6 +46,8 @@ class ScriptLog:
                 if self._losses >= WINDOW and loss > JUMP * self._highest_loss > 0 and loss > NEGLIGIBLE:
                     header.loss_jump = loss
                 self._losses, self._highest_loss = self._losses + 1, max(self._highest_loss, abs(loss))
+            if header.loss_is_sum:
+                del numbers["loss"]
         if "accuracy" in numbers:
             header.accuracy = numbers["accuracy"]
         step = max(header.global_steps, header.step)  # the run's count may lag behind this node's

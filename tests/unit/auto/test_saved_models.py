@@ -27,9 +27,12 @@ class Script:
         self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
         self.node = SimpleNamespace(step=7, _result=None, progress=SimpleNamespace(fraction=1.0))
         self.said: list[str] = []
+        self.has_loaded = False
         self.saved.watch(self.node, self.model)
 
     def agree(self, members: int = 2) -> None:
+        if self.node._result is None:
+            self.node._on_agreed(self.has_loaded)
         self.node._result = SimpleNamespace(path="/out/model.safetensors", members=members, best=False)
 
     def end(self, members: int = 2) -> str:
@@ -128,3 +131,26 @@ def test_a_checkpoint_after_which_the_script_has_trained_on_gets_no_warning(scri
 def test_a_node_that_ends_alone_has_the_runs_model_anyway(script: Script) -> None:
     WAYS["state"](script.model)
     assert not script.end(members=1)
+
+
+@pytest.mark.parametrize(
+    ("afterward", "is_told"),
+    [
+        ("model.load_state_dict(best.state_dict())", True),
+        ("model.load_state_dict(best.state_dict(), assign=True); save(model.state_dict(), 'last')", True),
+        ("model.weight.data.copy_(best.weight)", True),
+        ("save(model, 'last'); save({'net': best.state_dict()}, 'result')", True),
+        ("save({'net': model.state_dict(), 'average': best}, 'last')", False),
+        ("model.load_state_dict(model.state_dict())", False),
+        ("save(model.half().float(), 'last')", False),
+    ],
+)
+def test_a_script_that_goes_back_to_its_own_best_weights_is_told(script: Script, afterward: str, is_told: bool) -> None:
+    script.agree()
+    exec(afterward, {"model": script.model, "best": nn.Linear(5, 3), "save": torch.save})
+    assert ("each machine has its own model" in script.end()) == is_told
+
+
+def test_so_is_a_script_that_loads_them_before_the_nodes_agree(script: Script) -> None:
+    script.has_loaded = True
+    assert "went into the final averaging" in script.end()
