@@ -36,10 +36,12 @@ from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
 from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
+from adpsgd_node.auto.summed_loss import SummedLoss
 from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.steps import Steps
@@ -62,6 +64,8 @@ from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unch
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.weighted_backward import backward_with
 
+_disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
+"""The public function does the same, but imports the compiler at once, which takes seconds."""
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""
 
@@ -86,7 +90,7 @@ class ScriptWatch:
         """Number of calls of `torch.autograd.backward` that have not returned yet."""
         self._first_step = FirstStep(_lazily_not_compiled(self._join_without_loader))
         self._foreign_updates = ForeignUpdates()
-        self._loss = BackwardLoss()
+        self._loss, self._summed = BackwardLoss(), SummedLoss(_lazily_not_compiled)
         self._of_run: list[Optimizer] = []
         """The optimizers of a plain loop, while the node trains. Their steps need no check by `_before_step`."""
         self._in_pass: list[Optimizer] = []
@@ -110,7 +114,7 @@ class ScriptWatch:
                 self._second.note_created(optimizer, self._finish)
 
         @Patch.BACKWARD.over(torch.autograd, "backward")
-        @torch._disable_dynamo  # type: ignore[attr-defined]
+        @_disable_dynamo
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
@@ -128,11 +132,14 @@ class ScriptWatch:
                     self._after_backward(tensors)
                 if self._node is not None:
                     self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"), STEP.weight)
+                    if self._summed.steps_left:
+                        self._summed.backward(tensors)
                 elif not self._waits and torch.autograd.backward is went_backward:
                     # The script has joined in another way, or this is a fork: the patch has no further use.
                     Patch.BACKWARD.put(torch.autograd, "backward", backward)
 
         self._loss.install(_lazily_not_compiled)
+        self._summed.install()
         patch_loaders(self.begin_pass)
         hooks.schedulers = CALLING
         hooks.is_compiling = torch.compiler.is_compiling
@@ -145,7 +152,7 @@ class ScriptWatch:
         if self._node is not None:
             self._report(self._loss.read() if succeeded else None)
             self._node.finish() if succeeded else self._node.detach()
-        SAVED.report()
+        SAVED.report(succeeded=succeeded)
         return not self._waits
 
     def leave_to_framework(self, callbacks: list[Any], kind: type[Any]) -> bool:
@@ -263,6 +270,7 @@ class ScriptWatch:
     def _join_run(self, optimizers: list[Optimizer], loader: DataLoader[Any] | None) -> Loop:
         """Join the run with the model that these optimizers train, and return the node's loop."""
         self._first_step.close()
+        LOST.check()
         choice = choose(optimizers)
         self.announce(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
@@ -271,6 +279,7 @@ class ScriptWatch:
         children.stop_watching()
         self._second = SecondModel(self._node, model, optimizers)
         SAVED.watch(self._node, model)
+        self._summed.watch(optimizers[0])
         self._of_run += optimizers
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
         loop_of(self._node).listener = self
@@ -336,6 +345,8 @@ class ScriptWatch:
         """Report the loss after a step of the run."""
         if self._is_busy:
             self._end_busy()
+        if self._summed.steps_left:
+            self._summed.step()
         if (loss := self._loss.step(counts=not steps.no_op)) is not None:
             self._report(loss)
         if steps.passes.current is not None and steps.passes.current.exhausted:
@@ -358,7 +369,7 @@ class ScriptWatch:
 
     def _report(self, loss: float | Tensor | None) -> None:
         if loss is not None and self._node is not None and not self._finished:
-            note_loss(self._node, loss)
+            note_loss(self._node, loss, is_sum=self._summed.is_sum)
 
     def pass_ended(self) -> None:
         self._finish_if_due()
@@ -461,7 +472,7 @@ def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
     # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
     # attribute of its function, which a bound method would not accept.
-    return torch._disable_dynamo(lambda *given, **named: hook(*given, **named))  # type: ignore[attr-defined]
+    return _disable_dynamo(lambda *given, **named: hook(*given, **named))
 
 
 WATCH = ScriptWatch()

@@ -11,7 +11,7 @@ import adpsgd_node
 from adpsgd_node.system.patches import Patch
 
 PACKAGE = Path(adpsgd_node.__file__).parent
-IN_THE_SCRIPTS_PROCESS = ("auto", "trainer", "integrations", "source", "system")
+IN_THE_SCRIPTS_PROCESS = ("auto", "trainer", "integrations", "resume", "source", "system")
 SOURCES = {path: path.read_text() for name in IN_THE_SCRIPTS_PROCESS for path in (PACKAGE / name).rglob("*.py")}
 
 
