@@ -195,3 +195,14 @@ def test_work_that_a_restart_has_lost_is_found(change: dict, word: str) -> None:
     found = "".join(lost_work([start, step, {"kind": "kept", "entry": entries[0]}, step, start, files | change]))
     assert word in found
     assert bool(found) == bool(word)
+
+
+@pytest.mark.parametrize(
+    ("joins", "own", "left", "is_right"), [("auto", 2, 2, True), ("auto", 1, 2, False), ("loader", 2, 2, False)]
+)
+def test_a_script_may_leave_only_its_own_epochs_under_auto(joins: str, own: int, left: int, is_right: bool) -> None:
+    trial = made_up(1)
+    steps = [note for note in trial.nodes["b"] if note["kind"] == "step"]
+    trial.nodes["b"] = notes_of([], own)[:-1] + notes_of(steps, EPOCHS - left)
+    found = kinds_of(replace(trial, habits=replace(trial.habits, joins=joins, event="drained")))
+    assert found == (set() if is_right else {"epochs"})
