@@ -8,7 +8,7 @@ from pathlib import Path
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.model_buffer import Header
-from adpsgd_node.model_buffer.header import read_place
+from adpsgd_node.model_buffer.header import count_nodes, read_place
 from adpsgd_node.wire.trainer import Agreed
 
 
@@ -134,6 +134,8 @@ class RunReader:
         self._header, self._view, self._ended = header, view, ended
         self._seen: tuple[object, ...] = ()
         self._run = Run()
+        self._heard = self._earlier = 0
+        """The last progress from the daemon, and the part of that progress which is surely not this node's own."""
 
     def read(self) -> Run:
         """Return how far the run is."""
@@ -142,7 +144,13 @@ class RunReader:
         if seen != self._seen or self._run.ended or self.totals is not None:
             self._seen = seen
             steps, samples, _, done, target = _counts(view, self.totals() if self.totals else None, seen[-1])
-            self._run = Run(done, target, steps, self._ended(), samples - done, view.unearned)
+            # After a restart, a single node's own samples no longer show the run's progress, and the daemon's count
+            # lags behind quick steps. Without that lag added, a pass would reach into the next epoch.
+            earlier = done - view.samples + view.extra_samples
+            if earlier >= self._earlier or done < self._heard or self.totals or count_nodes(view) > 1:
+                self._earlier = earlier
+            self._heard, lag = done, self._earlier - earlier
+            self._run = Run(done + lag, target, steps, self._ended(), samples - done, view.unearned)
         return self._run
 
     def forget(self) -> None:
