@@ -10,7 +10,7 @@ import base64
 import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -101,15 +101,20 @@ class Encoder:
             raise NotPlainError("is too large")
 
 
-def decode(stored: Any, device: torch.device) -> Any:
-    """Rebuild a value. Raises `ValueError` if it is damaged. device: where tensors go that were not on the CPU."""
+def decode(stored: Any, device: torch.device, builders: Mapping[str, Callable[..., Any]] | None = None) -> Any:
+    """Rebuild a value. Raises `ValueError` if it is damaged.
+
+    device: where tensors go that were not on the CPU.
+    builders: the function for each further name that a subclass of `Encoder` has used.
+    """
     if isinstance(stored, list):
-        return [decode(one, device) for one in stored]
+        return [decode(one, device, builders) for one in stored]
     if not isinstance(stored, dict):
         return stored
     ((name, parts),) = stored.items()
     try:
-        return _build(name, decode(parts, device), device)
+        parts = decode(parts, device, builders)
+        return builders[name](*parts) if builders and name in builders else _build(name, parts, device)
     except (TypeError, RuntimeError) as error:
         raise ValueError(f"a stored {name} is damaged") from error
 

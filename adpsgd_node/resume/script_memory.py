@@ -39,7 +39,7 @@ from adpsgd_node.resume.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from adpsgd_node.resume.variables import LoopVariables
+from adpsgd_node.resume.variables import LoopVariables, have_changed
 from adpsgd_node.source.loop_code import OuterLoop
 from adpsgd_node.source.loop_data import LoopData, Role, Variable
 
@@ -262,6 +262,23 @@ class ScriptMemory:
             return trains and (not snapshot.step or point.progress >= snapshot.progress)
         return point.epoch >= snapshot.epoch
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the script has yet to get past what it had done before its restart."""
+        return self._is_catching_up
+
+    def why_replay(self) -> str:
+        """Return why the script must measure its best score again, by replaying its epochs; empty if it need not."""
+        snapshot, files = self._awaited, self._files
+        why = self._why_no_best(files, snapshot) if snapshot is not None and files is not None else ""
+        return why and f"its best score cannot be restored ({why})"
+
+    def leave_epoch(self) -> None:
+        """Note that the script leaves a trained epoch. The code before its next pass still runs, and may write."""
+        self._has_stepped, self._patience = True, {}
+        if self._files is not None and self._is_catching_up:
+            self._files.guard_appends()
+
     def counter_moved(self) -> None:
         """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
         snapshot, point = self._awaited, self._host.point()
@@ -290,7 +307,7 @@ class ScriptMemory:
             return
         written = [path for path in files.record.in_training if path in files.protected]
         newer = best_files.changed_since(snapshot, written)
-        best, why = best_files.paths_of(snapshot), self._why_no_best(files, snapshot, variables)
+        best, why = best_files.paths_of(snapshot), self._why_no_best(files, snapshot)
         present = {one.name: one for one in variables.capture() if point.has_resumed and not one.is_blank}
         # What the script has restored from a checkpoint of its own may be newer than the snapshot.
         is_ahead = point.has_resumed and bool(why or any(map(is_model, newer)))
@@ -315,7 +332,7 @@ class ScriptMemory:
         files.changed = dict.fromkeys(newer)
         self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
 
-    def _why_no_best(self, files: KeptFiles, snapshot: Snapshot, variables: LoopVariables) -> str:
+    def _why_no_best(self, files: KeptFiles, snapshot: Snapshot) -> str:
         """Return why the scores of a snapshot must not be restored; empty if they may be."""
         if snapshot.edits != self._host.edits:
             return EDITED
@@ -325,7 +342,7 @@ class ScriptMemory:
             return f"{missing} is missing or incomplete"
         saved_in = {os.path.dirname(path) for path in list(files.changed) if is_model(path)}
         has_moved = bool(saved_in) and saved_in.isdisjoint(map(os.path.dirname, files.protected))
-        if best_files.paths_of(snapshot) and (has_moved or variables.have_changed(snapshot.texts)):
+        if best_files.paths_of(snapshot) and (has_moved or have_changed(snapshot.texts)):
             return "the script saves its models in another place at each start"
         return ""
 

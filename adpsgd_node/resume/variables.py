@@ -83,12 +83,6 @@ class LoopVariables:
         parts = ((name, text, os.path.basename(text.rstrip(os.sep))) for name, text in texts.items())
         return {name: text for name, text, part in parts if len(part) > 1 and any(part in path for path in paths)}
 
-    def have_changed(self, texts: dict[str, str]) -> bool:
-        """Return whether a result of `texts_in` is out of date, as with a folder that is named after the start."""
-        places = Places()
-        found = ((places.get(tuple(name.split("\n"))), text) for name, text in texts.items())
-        return any(present is not UNKNOWN and str(present) != text for present, text in found)
-
     def patience(self) -> dict[Variable, Any]:
         """Return the counts of validations without an improvement, and the flags that they may set."""
         found = self.data.variables(Places()) if self.data.counted_exits else ()
@@ -125,6 +119,13 @@ class LoopVariables:
         if isinstance(value, torch.nn.Module):
             return set(self._model.parameters()).isdisjoint(value.parameters())
         return isinstance(value, io.BytesIO | bytes) or has_weight(value, weight_shapes(self._model))
+
+
+def have_changed(texts: dict[str, str]) -> bool:
+    """Return whether a result of `texts_in` is out of date, as with a folder that is named after the start."""
+    places = Places()
+    found = ((places.get(tuple(name.split("\n"))), text) for name, text in texts.items())
+    return any(present is not UNKNOWN and str(present) != text for present, text in found)
 
 
 def _length(value: Any) -> int:

@@ -23,6 +23,7 @@ class AutoOptions:
     counter: tuple[str, ...] = ()
     batches: tuple[str, ...] = ()
     thaw: bool = False
+    replay_epochs: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))
@@ -32,7 +33,8 @@ class AutoOptions:
         """Read the result of `encode`; an empty text gives the defaults."""
         fields = json.loads(text or "{}")
         counter, batches = (tuple(fields.get(name, ())) for name in ("counter", "batches"))
-        return cls(counter=counter, batches=batches, thaw=fields.get("thaw", False))
+        thaw, replay_epochs = (fields.get(name, False) for name in ("thaw", "replay_epochs"))
+        return cls(counter=counter, batches=batches, thaw=thaw, replay_epochs=replay_epochs)
 
 
 def is_variable(text: str) -> bool:

@@ -86,7 +86,7 @@ class Places:
         if issubclass(type(holder), dict):
             holder[name] = value
         elif type(holder) is FrameType:
-            _set_local(holder, name, value)
+            set_local(holder, name, value)
         elif type(holder) is FunctionType and name in (free := holder.__code__.co_freevars) and holder.__closure__:
             holder.__closure__[free.index(name)].cell_contents = value
         elif holder is not UNKNOWN:
@@ -95,7 +95,7 @@ class Places:
         return self.get(place) is value
 
 
-def _set_local(frame: FrameType, name: str, value: Any) -> None:
+def set_local(frame: FrameType, name: str, value: Any) -> None:
     """Assign a local variable of a running function, as a debugger does."""
     frame.f_locals[name] = value
     if sys.version_info < (3, 13):  # there, `f_locals` is only a copy (PEP 667)

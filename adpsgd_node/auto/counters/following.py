@@ -22,12 +22,15 @@ from adpsgd_node.auto.counters.advice import Advice
 from adpsgd_node.auto.counters.carried import Carried
 from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Reading
+from adpsgd_node.auto.counters.leaving import EpochLeaving
 from adpsgd_node.auto.counters.pacing_index import PacingIndex
 from adpsgd_node.auto.counters.site import SCRIPT, SITES, Site
 from adpsgd_node.auto.counters.stack import Stack, waits_in
 from adpsgd_node.auto.micro_batches.dividing import Dividing
 from adpsgd_node.auto.micro_batches.window import STEP
+from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.counter import FAR, choose_jump
+from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.stages import trains_again
@@ -97,7 +100,13 @@ class CounterDriver(EpochDriver):
         """The script's steps when it left the loop that was taken for its whole training; None before."""
         self._ended_at = 0
         """The position at which the node has finished, if that was the inferred end of the training; else 0."""
-        SCRIPT.driver = self
+        self._leaving: EpochLeaving | None = None
+        self._has_left_epochs = False
+        if auto_options().replay_epochs:
+            loop.check.restart.plan(range(0), "--replay-epochs is given")
+        elif loop.host.script_folder:
+            self._leaving = EpochLeaving(loop, lambda: self._position, self._left_epoch)
+        SCRIPT.driver, SCRIPT.epoch_loop = self, ""
         if self._waits_for_main(expected=True) and not loop.passes.sizes:
             loop.skip_step(catching_up=True)
 
@@ -164,6 +173,8 @@ class CounterDriver(EpochDriver):
         self._advice.read(stack, self._in_step, following, self._carried.uses)
 
     def pass_ended(self) -> None:
+        if self._leaving is not None and self._in_trainer():
+            self._leaving.pass_ended()
         self._advice.ask_for_epochs()
 
     def jumps_to_epoch(self) -> bool:
@@ -223,6 +234,8 @@ class CounterDriver(EpochDriver):
         loop, epochs = self.loop, self._epochs
         if not self._in_trainer() or loop.is_leaving:
             return
+        if self._leaving is not None and key == SCRIPT.epoch_loop:
+            self._leaving.loop_ended()
         run, is_last = loop.run(), key == epochs.whole_training
         is_done = run.ended or self.last_pass_has_ended or self.has_read_its_stream()
         if is_last and (is_done or not run.target or epochs.has_rounds_left()):
@@ -233,6 +246,32 @@ class CounterDriver(EpochDriver):
             self._left_at = self._steps
         if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:
             loop.memory.loop_ended(is_last=is_last)
+
+    # Leaving trained epochs
+
+    def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:
+        if self._leaving is None or not self._in_trainer():
+            return
+        self._leaving.first_batch(this, at_join=at_join)
+        if self._has_left_epochs and self._main is None and self._waits_for_main(expected=self._expects_main):
+            self.loop.skip_step(catching_up=True)
+
+    def iteration_began(self) -> None:
+        if self._leaving is not None and self._in_trainer():
+            self._leaving.iteration_began()
+
+    def caught(self) -> tuple[type[BaseException], ...]:
+        return self._leaving.caught() if self._leaving is not None and self._in_trainer() else ()
+
+    def handle(self, error: BaseException | None) -> None:
+        assert self._leaving is not None, "see `caught`"
+        self._leaving.handle(error)
+
+    def _left_epoch(self, position: int, has_counter: bool) -> None:
+        """Note that the script's variables are those of an epoch's end, at which it had this position."""
+        self._position, self._expects_main, self._has_left_epochs = position, has_counter, True
+        while SCRIPT.sites:
+            SCRIPT.sites.pop().left_epoch()
 
     # Choosing the counters
 
@@ -249,6 +288,8 @@ class CounterDriver(EpochDriver):
         """Return whether the next step must be a no-op, because the script's counter may be far behind the run."""
         loop = self.loop
         may_wait = expected and not loop.steps.made and self._unproven < PROBATION
+        if self._has_left_epochs:  # a pass has room for only as many no-op steps as the run is ahead in its epoch
+            return may_wait and self._position < loop.counter_step().done
         return may_wait and (loop.has_donor or loop.run().progress > 0)
 
     def _choose(self, stack: Stack, sites: list[Site]) -> None:
@@ -309,7 +350,7 @@ class CounterDriver(EpochDriver):
         if self._counts_batches(counter):
             loop.set_meaning(Meaning.OWN)
             self._place_in_epoch(counter)
-        elif is_first and (resumed := self._resumed_at(counter, stack)):
+        elif is_first and not self._has_left_epochs and (resumed := self._resumed_at(counter, stack)):
             self._position, self._lap_began = self._position + resumed, self._lap_began + resumed
             self._advice.resumed(self.resume_at_step(resumed))
         self._anchor = self._position, site.whole_value

@@ -71,6 +71,23 @@ def left(key: str) -> None:
         SCRIPT.driver.left(key)
 
 
+def iterates(key: str) -> None:
+    """Note that the outermost loop of a function begins an iteration."""
+    if not is_compiling() and key == SCRIPT.epoch_loop and SCRIPT.driver is not None:
+        SCRIPT.driver.iteration_began()
+
+
+def caught(key: str) -> tuple[type[BaseException], ...]:
+    """Return the exceptions after which a loop calls `handle`, and goes on with its next iteration."""
+    return () if is_compiling() or key != SCRIPT.epoch_loop or SCRIPT.driver is None else SCRIPT.driver.caught()
+
+
+def handle() -> None:
+    """Give the script the data of the epoch that it has just left."""
+    assert SCRIPT.driver is not None, "see `caught`"
+    SCRIPT.driver.handle(sys.exception())
+
+
 def cycle(function: Any) -> Any:
     """Return what the script calls in place of a function that it knows as `cycle`."""
     return function if is_compiling() or function is not itertools.cycle else _cycle

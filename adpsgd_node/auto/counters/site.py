@@ -88,6 +88,12 @@ class Site:
         """Note that the next value is the first of a lap."""
         self.value, self.earlier_lap_was_whole = None, self.length is not None and self.counted >= self.length
 
+    def left_epoch(self) -> None:
+        """Forget the values of an epoch that the script has left. A variable goes on with its restored value."""
+        self.ticks = 0
+        if not self.is_loop:
+            self.value, self.laps = None, 0
+
     def count(self, value: int) -> int:
         """Note that the counter is about to take `value`; return how many values it is to leave out instead."""
         before, self.value = self.value, value
@@ -127,6 +133,10 @@ class Site:
         return changed
 
 
+class EpochLeft(BaseException):
+    """Takes a script from the first batch of a trained epoch to the next iteration of its loop; see `leaving`."""
+
+
 class Driver(Protocol):
     """What rewritten code calls of `following.CounterDriver`, which cannot be imported before torch."""
 
@@ -140,6 +150,12 @@ class Driver(Protocol):
 
     def left(self, key: str) -> None: ...
 
+    def iteration_began(self) -> None: ...
+
+    def caught(self) -> tuple[type[BaseException], ...]: ...
+
+    def handle(self, error: BaseException | None) -> None: ...
+
 
 @dataclass(slots=True)
 class ScriptState:
@@ -149,8 +165,12 @@ class ScriptState:
     """The sites that have counted since the last optimizer step."""
     driver: Driver | None = None
     """None until the script has joined."""
+    epoch_loop: str = ""
+    """The key of the running loop over epochs, if its epochs are recorded; else empty."""
 
 
 SITES: dict[str, Site] = {}
 """The sites in all rewritten code, by the key with which that code calls `hooks`."""
+LEAVABLE: set[str] = set()
+"""The keys of the loops that catch `EpochLeft`."""
 SCRIPT = ScriptState()

@@ -390,6 +390,16 @@ class Passes:
         """Note that the loop has left a pass. This only sets a flag, as the garbage collector may call it anywhere."""
         this.closed = True
 
+    def leave_epoch(self, this: Pass) -> None:
+        """Make a skipped pass the training pass of its epoch, and end it without any step."""
+        if this is not self.current:
+            self._candidates.remove(this)
+            self.current, self.trained = this, self.trained + 1
+        self._forget_backwards()
+        self._unassign(this)
+        this.trains = this.closed = this.exhausted = True
+        self._has_new_batch = False
+
     def finish(self) -> None:
         """Count the batches of the training pass that the loop has used without a step, and put back the others."""
         if self.current is not None:

@@ -28,8 +28,9 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.steps import RunSteps, Steps
@@ -79,6 +80,8 @@ class SchedulerCalls:
         """Numbers of calls so far: `within_passes` during a pass, and `between_passes` between two passes."""
         self.visits = 0
         """Number of calls at places that each node visits; see `Steps.is_visited_by_all`."""
+        self.is_resumed = self._is_active = False
+        """Whether `resume` was called, and whether the script had called the scheduler up to that epoch's last step."""
         self._steps = steps
         self._guess_steps, self._span = guess_steps, span
         self._window: deque[_Interval] = deque()
@@ -171,6 +174,48 @@ class SchedulerCalls:
             if self._alike <= WINDOW:
                 self._usual = self._median()
                 samples = steps.samples_every(self._usual.batches, run)
+        self._update_position(samples, run)
+
+    def state(self, run: Run) -> dict[str, Any]:
+        """Return what `resume` needs, as plain values. Call it at the end of an epoch."""
+        steps = self._steps
+        is_active = bool(self._window) and steps.passes.clock - self._clock < self._usual.batches
+        others = self._others if is_active else steps.of_others(run)
+        return {
+            "calls": (self.within_passes, self.between_passes, self.visits),
+            "start": (self.own_position, self.has_offset),
+            "interval": (self._usual.batches, self._usual.calls, self._counts_batches),
+            "position": (self._position, steps.scale),
+            "progress": others + int(steps.least_weight * steps.samples),
+            "is_active": is_active,
+        }
+
+    def resume(self, state: Mapping[str, Any]) -> None:
+        """Go on from the `state` of an earlier start, as the script has left that epoch. It has made no step yet."""
+        steps, passes = self._steps, self._steps.passes
+        self.within_passes, self.between_passes, self.visits = state["calls"]
+        self.own_position, self.has_offset = state["start"]
+        batches, calls, self._counts_batches = state["interval"]
+        self._position, scale = state["position"]
+        self._usual, self._others, self._is_active = _Interval(batches, 0, calls), state["progress"], state["is_active"]
+        self._window = deque(replace(self._usual) for _ in range(min(self.within_passes, WINDOW)))
+        self._distances.extend([batches] * len(self._window))
+        self._own, self._settled = 0.0, (self._position - (self.own_position or 0) * self.has_offset) / scale
+        self._clock, self._tried, self._pass = passes.clock, steps.tried, passes.trained
+        self._began_before, self.is_resumed = False, True
+
+    def catch_up(self, run: Run) -> bool:
+        """Add the calls for what the run has trained after the epoch of `resume`; return False if there are none."""
+        ahead, samples = self._steps.of_others(run) - self._others, self._steps.samples_every(self._usual.batches, run)
+        if moves := self._is_active and ahead > 0 and samples > 0:
+            self._others += ahead
+            self._settled += self._usual.calls * ahead / samples
+            self._update_position(samples, run)
+        return moves
+
+    def _update_position(self, samples: float, run: Run) -> None:
+        """samples: those between two usual calls."""
+        steps = self._steps
         calls = steps.least_weight * self._own + self._settled + self._calls_for(self._window, samples)
         # Nodes overshoot the target, and beyond its end, a linear schedule has a negative rate.
         if samples and 0 < (end := self._usual.calls * run.target / samples) < calls:

@@ -416,6 +416,9 @@ class TrainerConfig:
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""
+    replay_epochs: bool = False
+    """Make a restarted script run the validation, saving and logging of all its trained epochs again. Under `--auto`,
+    it otherwise leaves these out where the node has seen that the training does not depend on them."""
     adascale: bool | None = None
     """Aim at the loss of one machine: raise the learning rate by a measured gain, and train more samples where the rate
     cannot grow, unless `--samples` fixes them. It is the default for an unchanged script under `--auto` without
@@ -453,7 +456,7 @@ class TrainerConfig:
 
     @property
     def auto_options(self) -> AutoOptions:
-        return AutoOptions(counter=self.counter, batches=self.batches, thaw=self.thaw)
+        return AutoOptions(counter=self.counter, batches=self.batches, thaw=self.thaw, replay_epochs=self.replay_epochs)
 
 
 def default_name() -> str:

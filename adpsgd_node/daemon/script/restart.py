@@ -118,7 +118,7 @@ class ErrorLine:
         self._sink.prompt(channel, text)
 
 
-def ended_with(kind: type[Exception], code: int | None, error: str) -> bool:
+def ended_with(kind: type[BaseException], code: int | None, error: str) -> bool:
     """Return whether a script has ended with an error of this class. `why_not_restart` explains the other arguments."""
     return code == UNCAUGHT and error.partition(":")[0] == f"{kind.__module__}.{kind.__name__}"
 

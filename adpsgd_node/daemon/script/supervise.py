@@ -32,6 +32,7 @@ from adpsgd_node.daemon.script.terminal import SharedTerminal
 from adpsgd_node.daemon.script.trainer_link import TRAINER_SOCKET, TrainerSocket
 from adpsgd_node.daemon.script.warning_log import WarningLog, WarningPipe
 from adpsgd_node.errors import ConfigError, ModelError, TrainerError
+from adpsgd_node.resume.epochs.record import ReplayError
 from adpsgd_node.system.linux import memory_file
 from adpsgd_node.system.process_handle import ProcessHandle
 from adpsgd_node.telemetry.log import EventLog
@@ -225,7 +226,7 @@ class Supervisor:
         with the same error is not restarted. Raises `TrainerError` when no process can be started. Cancelling kills the
         script.
         """
-        restarts = 0
+        restarts, has_replayed = 0, False
         exited: Exited | None = None
         while not self._stopping.is_set():
             terminal = SharedTerminal.open(self._processes) if self._config.terminal else None
@@ -236,6 +237,10 @@ class Supervisor:
                     terminal.close()
             if exited.succeeded or self._stopping.is_set():
                 break
+            if not has_replayed and ended_with(ReplayError, exited.code, exited.error):  # no failure of the script
+                has_replayed = True
+                self._log.warning("the script is started again, to replay its trained epochs")
+                continue
             if not exited.attached:
                 self._name_hidden_modules()
             why = why_not_restart(exited.code, exited.error, attached=exited.attached, stepped=exited.stepped)

@@ -124,6 +124,10 @@ class MovingAverages:
         states = {name: one.capture(take) for name, one in self._watched.items()}
         return {name: state for name, state in states.items() if state} | self._stored
 
+    def tensors(self) -> list[torch.Tensor]:
+        """Return the tensors of the averages that checkpoints have."""
+        return [tensor for watched in self._watched.values() if watched.is_stored for tensor in watched.twin.tensors()]
+
     def restore(self, stored: Any) -> None:
         """Load a result of `capture`; anything else is ignored.
 
@@ -263,9 +267,14 @@ class _Watched:
         if wrote:
             self._start_reading(step, position, own_write=True)
 
+    @property
+    def is_stored(self) -> bool:
+        """Whether the twin has proven to be an average that checkpoints keep."""
+        return bool(self._rate) and not (self._is_outdated or self._from_zero)
+
     def capture(self, take: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
         """Return the state of an average; nothing for any other twin."""
-        if not self._rate or self._is_outdated or self._from_zero or not (tensors := self.twin.tensors()):
+        if not self.is_stored or not (tensors := self.twin.tensors()):
             return {}
         position = self._last and self._last.position
         numbers = {name: _plain(value) for name, value in _numbers(self.twin.wrapper()).items()}

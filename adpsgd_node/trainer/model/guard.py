@@ -44,7 +44,7 @@ class ModelGuard:
 
     def __init__(self, inventory: Inventory, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """Record the model's parameters. Raises `ConfigError` for an optimizer that does not fit the model."""
-        self._model = inventory.model
+        self.inventory, self._model = inventory, inventory.model
         self._parameters = dict(inventory.model.named_parameters())
         """The parameters at `join`, by name. They are kept alive, so that no new object can get the `id` of one."""
         self._names = {id(parameter): name for name, parameter in self._parameters.items()}

@@ -60,7 +60,7 @@ class SharedPlateau:
         self._skipping, self._is_behind = False, True
         self._obsolete = channel.heard() if rate_is_edited else None
         plain_step = functools.partial(plain_type(scheduler).step, scheduler)
-        self._reached = 0 if is_restored else int(scheduler.last_epoch)
+        self.reached = 0 if is_restored else int(scheduler.last_epoch)
         """The script's calls, with those in skipped epochs."""
         self._skipped: deque[_Call] = deque(maxlen=2)
         """The latest calls in skipped epochs."""
@@ -87,7 +87,7 @@ class SharedPlateau:
 
     def _on_call(self, call: _Call) -> None:
         """Make the script's call of `step`, unless another node has made that call."""
-        self._reached += 1
+        self.reached += 1
         if self._skipping:
             self._skipped.append(call)
             return
@@ -112,11 +112,11 @@ class SharedPlateau:
         """
         scheduler, (*earlier, call) = self.scheduler, self._skipped
         self._skipped.clear()
-        if self._reached <= scheduler.last_epoch or self.channel is UNSHARED or not math.isfinite(call.metric):
+        if self.reached <= scheduler.last_epoch or self.channel is UNSHARED or not math.isfinite(call.metric):
             return
         before, best = self._rates(), scheduler.best
         call.make()
-        scheduler.last_epoch = self._reached
+        scheduler.last_epoch = self.reached
         is_sure = any(math.isclose(one.metric, call.metric, rel_tol=1e-6) for one in earlier)
         if not is_sure and scheduler.best != best and self._sure_best is None:
             self._sure_best = best

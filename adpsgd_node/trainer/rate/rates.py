@@ -102,7 +102,7 @@ class Rates:
         This concerns at most the first two steps, and no scheduler that the script has restored itself.
         """
         new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
-        new = [calls for calls in new if not calls.own_position]
+        new = [calls for calls in new if not (calls.own_position or calls.is_resumed)]
         if not self._steps.tried:
             return bool(new)
         is_unmeasured = any(calls.within_passes and not calls.measured for calls in new)
@@ -147,6 +147,43 @@ class Rates:
         """Return the position of `resumed_at` in optimizer steps; 0 if no such scheduler was called within a pass."""
         counting = [calls for calls in self._calls.values() if calls.calls_per_step]
         return max(((calls.own_position or 0) / calls.calls_per_step for calls in counting), default=0.0)
+
+    def schedulers(self) -> list[Any]:
+        """Return the schedulers whose calls the node counts."""
+        return [*(follower.scheduler for follower in self._calls), *(plateau.scheduler for plateau in self._plateaus)]
+
+    def foreign_by_steps(self) -> str | None:
+        """Return the class name of a followed scheduler that is not torch's; None if there is none."""
+        return next((type(candidate.thing).__name__ for candidate in self._foreign.followed), None)
+
+    def plateau_calls(self) -> int:
+        return sum(plateau.reached for plateau in self._plateaus)
+
+    def state_of(self, scheduler: Any) -> Any:
+        """Return what the node has counted for one of `schedulers`, as plain values."""
+        if (follower := follower_of(scheduler)) is None:
+            return self._plateau_of(scheduler).reached
+        return follower.positions, self._calls[follower].state(self._run())
+
+    def resume(self, scheduler: Any, state: Any) -> None:
+        """Set a result of `state_of`, as the script has left that epoch. The caller restores the scheduler itself."""
+        if scheduler not in self._known():
+            self._add(scheduler)
+        if (follower := follower_of(scheduler)) is None:
+            self._plateau_of(scheduler).reached = state
+        else:
+            follower.positions = state[0]
+            self._calls[follower].resume(state[1])
+
+    def catch_up(self) -> None:
+        """Move the resumed schedulers that count steps to the run's step, which may be in the middle of an epoch."""
+        for follower, calls in self._calls.items():
+            if calls.catch_up(self._run()):
+                follower.catch_up()
+        self.last = self._rates()
+
+    def _plateau_of(self, scheduler: Any) -> SharedPlateau:
+        return next(plateau for plateau in self._plateaus if plateau.scheduler is scheduler)
 
     def before_step(self, *, first_of_pass: bool) -> None:
         """Move schedulers that count epochs to the epoch of this pass, and warn of rates that do not follow the run.

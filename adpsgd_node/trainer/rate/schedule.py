@@ -203,6 +203,17 @@ class Follower:
         if (run := self._where()) is not None:
             self._go_to(run)
 
+    @property
+    def positions(self) -> tuple[int, int]:
+        """Where this follower has moved the scheduler, and what the scheduler reported then; see `_remember`."""
+        return self._at, self._seen
+
+    @positions.setter
+    def positions(self, positions: tuple[int, int]) -> None:
+        self._at, self._seen = positions
+        if self._at:  # as after the script's first call
+            self._optimizer_fields.pop(_TOGETHER, None)
+
     def rewind(self) -> None:
         """Put the optimizer's schedulers and rates back to where they were first followed, then catch up."""
         token = _moving.set(True)

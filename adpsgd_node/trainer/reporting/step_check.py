@@ -28,8 +28,9 @@ from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_e
 from adpsgd_node.source.loops import Limit, limit_of_steps
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.reporting.skipped_epochs import SKIP_LINES, SkippedEpochs
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
-from adpsgd_node.trainer.reporting.warning import inform, warn
+from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.wire.script_warning import ScriptWarning
 
 STRAY_STEPS = 10
@@ -43,9 +44,6 @@ OVERSHOOT, OVERSHOOT_BATCHES = 0.2, 12
 
 The limit is the larger of `OVERSHOOT`, a fraction of an epoch, and `OVERSHOOT_BATCHES`, a number of batches.
 """
-SKIP_LINES = (
-    "Write `import adpsgd_node`, and put the work after each epoch under `if not adpsgd_node.epoch_is_skipped():`"
-)
 
 
 class StepCheck:
@@ -57,7 +55,7 @@ class StepCheck:
         run: returns how far the run is.
         nodes: returns the number of nodes that train.
         """
-        self.driver = driver
+        self.driver, self.restart = driver, SkippedEpochs()
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
@@ -214,12 +212,8 @@ class StepCheck:
                     f"this node is behind, and has skipped {BEHIND_EPOCHS} epochs: the other nodes train a whole epoch "
                     "while its script validates or saves. To let it train more, validate less often on this machine"
                 )
-        elif last >= this.epoch and self._passes.trained == 1:
-            count = last - this.epoch + 1
-            epochs = f"epochs {this.epoch} to {last}" if count > 1 else f"epoch {last}"
-            takes = f" in about {_duration(count * pause_s)}" if pause_s else ""
-            skips = f"the script skips {epochs} (counted from 0){takes}, which the run has trained already"
-            inform(f"{skips}; what it prints meanwhile is of the run's present model")
+        else:
+            self.restart.replays(range(this.epoch, last + 1), pause_s)
 
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""
@@ -250,7 +244,3 @@ class StepCheck:
             f"the run has reached its target of {run.target} samples, but the script makes further steps, which "
             f"{effect}: {advice}"
         )
-
-
-def _duration(seconds: float) -> str:
-    return f"{max(1, round(seconds))} s" if seconds < 120 else f"{round(seconds / 60)} min"
