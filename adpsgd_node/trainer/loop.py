@@ -145,7 +145,7 @@ class Loop:
         self._skips_step = self._catches_up = False
         """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
         self._decisions = itertools.count(2)  # `begin_at` has the key with 1
-        self._training = training
+        self.training = training
         self._drawings: list[Drawing] = []
         """The objects that draw the batches of the training pass, and of later passes that are still open."""
         self._jumps = False
@@ -305,12 +305,24 @@ class Loop:
         """
         more = self._has_batch(drawing)
         if not drawing.this.taken:
+            self.driver.before_first_batch(drawing.this)
             self._before_first_batch(drawing.this)
         elif self.host.header.save_state > self.memory.request:
             self.remember()
         if not self.driver.asks_to_stop:
             self.host.between_batches()
         return more
+
+    def leave_epoch(self, this: Pass) -> None:
+        """End a skipped pass without a step, as the script leaves its epoch. Raises `SystemExit` if the node leaves."""
+        self.host.between_batches()
+        self.passes.leave_epoch(this)
+        self._buffers.forget()
+        self._skips_step = self._catches_up = False
+        for optimizer in self.training.optimizers:  # the script has joined after a backward pass
+            for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+                parameter.grad = None
+        self.memory.leave_epoch()
 
     def prolongs_stream(self, drawing: Drawing) -> bool:
         """Return whether a pass goes on with no-op steps, although this node's part of its stream has ended."""
@@ -490,7 +502,7 @@ class Loop:
     def hand_over(self) -> None:
         """If the last pass was complete, let a loop after the next `join` of this model begin with the next epoch."""
         if self.passes.current is not None and self.passes.current.exhausted:
-            _earlier_epochs[self._training.model] = self.passes.epoch + 1
+            _earlier_epochs[self.training.model] = self.passes.epoch + 1
             self.own_batch.hand_over()
 
     def close(self, *, finished: bool) -> None:
@@ -508,7 +520,7 @@ class Loop:
         self.place.close()
         self.memory.close(finished=finished)
         if self._finished:
-            optimizers, counted = self._training.optimizers, self._training.counted_index
+            optimizers, counted = self.training.optimizers, self.training.counted_index
             StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
         else:
             for handle in self._handles:
@@ -566,7 +578,7 @@ class Loop:
 
         return MemoryHost(
             folder=Path(host.script_folder) if host.script_folder else None,
-            model=self._training.model,
+            model=self.training.model,
             header=host.header,
             edits=self.restored.edits,
             leads=not self.rank.index,
@@ -616,9 +628,9 @@ class Loop:
         first, resumed = self.driver.first_epoch(order.size, shown, jumps=self._jumps)
         run = max(self.run().progress // order.size, self.place.resumed_epoch)
         self.passes.start_at(max(min(first, run), self.passes.earlier_epochs), resumed=resumed)
-        if not math.isclose(self._training.dataset_size or order.size, order.size, rel_tol=0.01):
+        if not math.isclose(self.training.dataset_size or order.size, order.size, rel_tol=0.01):
             self.check.warn(
-                f"join() was given dataset_size={self._training.dataset_size}, but an epoch of the loader has "
+                f"join() was given dataset_size={self.training.dataset_size}, but an epoch of the loader has "
                 f"{order.size} samples, so --epochs counts other epochs than the script: remove dataset_size"
             )
 
@@ -636,8 +648,8 @@ class Loop:
             seed_all(own_seed(self.new_seed(), self.host.header.step))
         if not from_pass and (self._position is None or is_unchanged()):
             seed = seed_of(self.host.seed, self.progress().samples)
-            self._first_batches = ChosenBatches(self._training.model, self.host.header, self.rank.index, seed)
-        counted = from_pass or self._training.batch_size_given or self.steps.set_by_script is not None
+            self._first_batches = ChosenBatches(self.training.model, self.host.header, self.rank.index, seed)
+        counted = from_pass or self.training.batch_size_given or self.steps.set_by_script is not None
         counted = counted or self.driver.counts_steps or self.host.target_steps > 0 or self.steps.batch_size > 0
         if not counted and self.run().target:
             self.check.warn(
@@ -651,7 +663,7 @@ class Loop:
 
         Both the first and the last trained parameter of each optimizer get a hook, as a parameter may be unused.
         """
-        for number, optimizer in enumerate(self._training.optimizers):
+        for number, optimizer in enumerate(self.training.optimizers):
             trained = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
             for parameter in {id(one): one for one in (*trained[:1], *trained[-1:])}.values():
                 hook = functools.partial(self._on_gradient, number, id(parameter))

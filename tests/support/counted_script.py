@@ -16,6 +16,7 @@ from adpsgd_node.auto.counters.epochs import place_of_reading
 from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.resume.epochs import view
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.source import frames, loop_code
 from adpsgd_node.trainer.node import final_result, loop_of
@@ -27,6 +28,8 @@ class CountedScript:
 
     def __init__(self, script: Script, patch: pytest.MonkeyPatch, folder: Path) -> None:
         self.script, self._patch, self._path = script, patch, folder / "train.py"
+        self.replays = True
+        """Whether a restarted script replays all trained epochs, as with `--replay-epochs`."""
         self.noted: list[Any] = []
         self.noted_after_finish: list[Any] = []
         self.warnings: list[str] = []
@@ -54,7 +57,7 @@ class CountedScript:
         """
         source = textwrap.dedent(source).lstrip()
         self._path.write_text(source)
-        self._patch.setenv(AUTO_VARIABLE, AutoOptions(counter=counter).encode())
+        self._patch.setenv(AUTO_VARIABLE, AutoOptions(counter=counter, replay_epochs=self.replays).encode())
         code = rewriting.rewritten(source.encode(), str(self._path), "__main__") or compile(source, self._path, "exec")
         script = self.script
         script.others, self._node = others, script.join(place=DataParallelRank(0, 2 if others else 1), **run)
@@ -97,6 +100,7 @@ def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator
     monkeypatch.setattr(frames, "_RUNNER", _RUNNER)
     # The lists in which these helpers note the steps are no data of the script.
     monkeypatch.setattr(loop_code, "is_installed", lambda path: not path.startswith(str(tmp_path)))
+    monkeypatch.setattr(view, "UNREAD", (*view.UNREAD, "support"))
     monkeypatch.setattr(site.SCRIPT, "driver", None)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
     monkeypatch.setattr(hooks, "is_loader", lambda thing: isinstance(thing, DataLoader))

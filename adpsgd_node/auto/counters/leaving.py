@@ -49,7 +49,7 @@ class EpochLeaving:
     def __init__(self, loop: Loop, position: Callable[[], int], move_to: Callable[[int, bool], None]) -> None:
         """position: returns the script's steps. move_to: sets them, and whether a counter has followed the run."""
         self._loop, self._position, self._move_to = loop, position, move_to
-        self._device = loop._training.guard.inventory.device
+        self._device = loop.training.guard.inventory.device
         host = EpochHost(
             folder=Path(loop.host.script_folder),
             rank=loop.rank.index,
@@ -155,7 +155,7 @@ class EpochLeaving:
         loop, site = self._loop, stack.loops[0].site if stack.loops else None
         fields = (item for scheduler in loop.rates.schedulers() for item in vars(scheduler).items())
         numbers = sorted(repr(item) for item in fields if type(item[1]) in (int, float) and item[0][0] != "_")
-        return _digest(site and site.length, numbers, [given_of(optimizer) for optimizer in loop._training.optimizers])
+        return _digest(site and site.length, numbers, [given_of(optimizer) for optimizer in loop.training.optimizers])
 
     def _plan(self, first: Epoch) -> None:
         """Choose the epochs to leave, which must be the same on all ranks, and say so."""
@@ -171,21 +171,21 @@ class EpochLeaving:
     # The node's state
 
     def _saved(self) -> set[int]:
-        training = self._loop._training
+        training = self._loop.training
         groups = (group for optimizer in training.optimizers for group in optimizer.param_groups)
         states = (optimizer.state for optimizer in training.optimizers)
         return set(map(setup.identity, (*self._tensors(), *training.copies.averages.tensors(), *groups, *states)))
 
     def _tensors(self) -> list[torch.Tensor]:
         """Return the model's tensors that checkpoints have: the exchanged ones, and the integer buffers."""
-        inventory = self._loop._training.guard.inventory
+        inventory = self._loop.training.guard.inventory
         buffers = ((module, *item) for module in inventory.model.modules() for item in module._buffers.items())
         stored = (buffer for module, name, buffer in buffers if name not in module._non_persistent_buffers_set)
         integers = (buffer for buffer in stored if buffer is not None and not buffer.is_floating_point())
         return [*(entry.current() for entry in inventory.exchanged), *integers]
 
     def _model_digest(self) -> object:
-        tensors = [*self._tensors(), *self._loop._training.copies.averages.tensors()]
+        tensors = [*self._tensors(), *self._loop.training.copies.averages.tensors()]
         sampled = map(content.digest, tensors[:: len(tensors) // SAMPLED_TENSORS + 1])
         return [0 if tensor.is_inference() else tensor._version for tensor in tensors], list(sampled)
 
@@ -193,7 +193,7 @@ class EpochLeaving:
         """Return each parameter group with its settings. Its other entries are state, which checkpoints have."""
         return [
             (group, {name: value for name, value in group.items() if name in names and _is_setting(value)})
-            for optimizer in self._loop._training.optimizers
+            for optimizer in self._loop.training.optimizers
             for names in [_arguments(type(optimizer))]
             for group in optimizer.param_groups
         ]

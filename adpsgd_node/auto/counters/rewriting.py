@@ -13,6 +13,11 @@
                                   while __counters__.REPEATED[KEY].again(): lr *= 0.999
                               else: lr *= 0.999
 
+    for epoch in epochs:      for epoch in epochs:
+        BODY                      __counters__.iterates(KEY)
+                                  try: BODY
+                                  except __counters__.caught(KEY): __counters__.handle()
+
 `next(rates)` can be repeated in the same way. A call of `__counters__.left(KEY)` follows the outermost loop of each
 function, and precedes each `return` in it. `early_stopping` rewrites the tests that end such a loop.
 
@@ -41,7 +46,7 @@ from typing import Any
 from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import early_stopping, hooks
 from adpsgd_node.auto.counters.repeat import REPEATABLE
-from adpsgd_node.auto.counters.site import SITES, Site
+from adpsgd_node.auto.counters.site import LEAVABLE, SITES, Site
 from adpsgd_node.auto.micro_batches.rewriting import MicroBatchRewriter
 from adpsgd_node.config import auto_options
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
@@ -173,11 +178,18 @@ class _Rewriter(ast.NodeTransformer):
         self._class: ast.ClassDef | None = None
         self._exits: dict[ast.If | ast.While, None] = {}
         """The script's own tests in the loops that may train."""
+        self._outermost: list[ast.While | ast.For] = []
+        """The outermost such loop of each function, which may be a loop over epochs."""
 
     def rewrite_exits(self) -> None:
-        """Rewrite early stopping. This comes last, as it moves statements that other rewriting looks for."""
+        """Rewrite early stopping and the leaving of epochs. This moves statements that other rewriting looks for."""
         for node in self._exits:
             early_stopping.rewrite(node, lambda line: self._call("holds", ast.Constant(self._path), ast.Constant(line)))
+        for loop in self._outermost:
+            LEAVABLE.add(key := key_of(self._path, loop))
+            begins = ast.Expr(self._call("iterates", ast.Constant(key)))
+            handler = ast.ExceptHandler(self._call("caught", ast.Constant(key)), None, [ast.Expr(self._call("handle"))])
+            loop.body = [located(begins, loop), located(ast.Try(loop.body, [handler], [], []), loop)]
 
     def visit_Module(self, node: ast.Module) -> ast.AST:
         self._around = [node]
@@ -227,7 +239,10 @@ class _Rewriter(ast.NodeTransformer):
         self._around.append(node)
         self.generic_visit(node)
         self._around.pop()
-        return [node, self._left(node)] if may_train and len(self._around) == 1 else [node]
+        if not may_train or len(self._around) > 1:
+            return [node]
+        self._outermost.append(node)
+        return [node, self._left(node)]
 
     def visit_Return(self, node: ast.Return) -> list[ast.AST]:
         self.generic_visit(node)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import abc
 
+from adpsgd_node.core.loop.passes import Pass
+
 
 class LoopDriver(abc.ABC):
     """The contract between a `Loop` and one kind of training loop."""
@@ -82,6 +84,12 @@ class LoopDriver(abc.ABC):
 
     def after_step(self) -> None:  # noqa: B027 - most drivers have nothing to do here
         """Note that a round of optimizer steps has ended, also a no-op step."""
+
+    def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:  # noqa: B027 - likewise
+        """Note that the script asks for the first batch of a pass. May raise an exception that leaves the epoch.
+
+        at_join: whether the script has had that batch and its backward pass, as it has only just joined.
+        """
 
     def pass_ended(self) -> None:  # noqa: B027 - likewise
         """Note that a training pass has no further batch."""
