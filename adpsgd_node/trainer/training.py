@@ -62,9 +62,10 @@ class Restored:
     edits: int = 0
     """See `Go.edits`."""
     saved_epochs: int | None = None
+    is_at_save: bool = False
     loop_start: int | None = None
     loop_epochs: int = 0
-    """See `Go` for these three; None stands for its empty values."""
+    """See `Go` for these four; None stands for its empty values."""
 
     def with_origin(self, go: Go) -> Restored:
         """Add what the daemon has said of the model and the run."""
@@ -74,6 +75,7 @@ class Restored:
             follows_counters=go.follows_counters,
             edits=go.edits,
             saved_epochs=next(iter(go.saved_epochs), None),
+            is_at_save=go.is_at_save,
             loop_start=next(iter(go.loop_start), None),
             loop_epochs=go.loop_epochs,
         )

@@ -250,6 +250,8 @@ class Go:
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
     saved_epochs: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""
+    is_at_save: bool = False
+    """Whether the run's model is that of this checkpoint, so that the script has nothing to catch up with."""
     loop_start: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     loop_epochs: int = 0
     """What the script's saves say of its loop; see `Save`. Empty and 0: not known."""

@@ -59,12 +59,13 @@ class ScriptCheckpoint:
         save = self.beyond(checkpoint)
         return save is not None and self._ready is not None and self._ready.optimizer in save.optimizer
 
-    def tell(self, go: Go) -> Go:
-        """Add what the script's loop needs to find its place in the run."""
+    def tell(self, go: Go, samples: int) -> Go:
+        """Add what the script's loop needs to find its place in a run that has so many samples."""
         known = self.loaded or self._latest
         return replace(
             go,
             saved_epochs=() if self.loaded is None else (self.loaded.epochs,),
+            is_at_save=self.loaded is not None and self.loaded.samples == samples and not go.donor,
             loop_start=() if known is None or known.loop_start is None else (known.loop_start,),
             loop_epochs=0 if known is None else known.loop_epochs,
         )

@@ -109,12 +109,15 @@ class Drawing:
             self._passes.draw(self.this, batch)
         return self.this.batches[number]
 
-    def adopt(self, count: int) -> None:
+    def adopt(self, count: int, *, stand_in: bool = False) -> None:
         """Note that the loop took the first `count` batches of the first epoch before the script joined.
 
         This happens under `--auto`. The batches count as trained if they are the very batches that are assigned to this
         node, as on the node that starts the run. Otherwise they become no-op batches, because the model that they went
         through was not the run's model.
+
+        stand_in: the batches went through the run's model, as the script has loaded it, and count in place of the
+            assigned ones. A no-op step would leave this epoch, and so the run, a step short.
         """
         order = self._order
         positions = Positions([range(order.size if order else 0)])
@@ -123,7 +126,7 @@ class Drawing:
             if order is not None:  # a stream begins again instead
                 order.skip(positions)
                 spans, batch = order.cut(positions) if positions.ready() else (), self.draw(number)
-            if batch is None or (batch.kind is not Kind.NO_OP and batch.spans != spans):
+            if batch is None or (batch.kind is not Kind.NO_OP and batch.spans != spans and not stand_in):
                 self._passes.redraw(self.this, Batch(Kind.NO_OP, spans))
             self._passes.take(self.this)
 

@@ -304,7 +304,7 @@ class Batches:
             # The stream has begun again, and these are the batches that the script has had.
             for batch in itertools.islice(self._batches, handed):
                 self._drawing.take(self._assigned.samples_in(batch))
-        self._drawing.adopt(handed - self._drawing.this.taken)
+        self._drawing.adopt(handed - self._drawing.this.taken, stand_in=self._assigned.loop.restored.is_at_save)
 
     def go_along(self, other: Batches, handed: int) -> None:
         """Continue a pass that the script reads along with the adopted pass `other`, as in `zip`.

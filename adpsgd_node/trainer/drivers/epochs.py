@@ -23,12 +23,17 @@ class EpochDriver(BaseDriver):
         if loop.passes.earlier_epochs:
             return loop.passes.earlier_epochs, False
         scheduled, epochs = loop.rates.resumed_at(), Epochs()
-        resumed = bool(scheduled or loop.restored.by_script)
         count = place.first_round = epoch_count(loops_around_pass() if place.around_pass is None else place.around_pass)
         if count is not None and (known := _epoch_by_saves(count, loop.restored)) is not None:
             place.resumed_epoch = known * self.begin_at(known * size)
             return known, True
-        if count is not None and (resumed or CONFIG_FILES.may_have_read_model()):
+        has_loaded = loop.restored.by_script or CONFIG_FILES.may_have_read_model()
+        # Some scripts step their scheduler before each pass, which puts it one ahead of the completed epochs.
+        if count is not None and scheduled:
+            is_from_one = count.from_one or (count.value == 1 and (count.is_at_written_start or not has_loaded))
+            scheduled -= scheduled == count.value + 1 - is_from_one
+        resumed = bool(scheduled or loop.restored.by_script)
+        if count is not None and (resumed or has_loaded):
             epochs = count.epochs(scheduled, resumed=resumed)
         # The loop may count from 1 without showing it, so only a lead of more than one epoch is certain.
         is_in_run = self.begin_at(epochs.done * size, epochs.left * size, doubt=size)
