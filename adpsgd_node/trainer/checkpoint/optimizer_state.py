@@ -40,7 +40,10 @@ _PARAMETERS = ("params", "param_names")
 """Entries of a parameter group that are not settings."""
 _CONSTANT = ("weight_decay", "eps")
 """Settings that no scheduler or optimizer of torch changes."""
+_HAND_SET = ("momentum", "betas", "dampening", *_CONSTANT)
+"""Settings that scripts change by hand. In other entries of a group, some optimizers keep their own state."""
 
+_hand_set: weakref.WeakKeyDictionary[Optimizer, list[dict[str, object]]] = weakref.WeakKeyDictionary()
 _given: weakref.WeakKeyDictionary[Optimizer, list[dict[str, str]]] = weakref.WeakKeyDictionary()
 """The given settings of each optimizer: for each parameter group, the text of each setting by name."""
 
@@ -57,12 +60,20 @@ def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any], *, resum
     resumed: whether the script has loaded a checkpoint of its own.
     """
     for optimizer in optimizers:
+        _hand_set[optimizer] = [
+            {key: group[key] for key in _HAND_SET if _is_numeric(group.get(key))} for group in optimizer.param_groups
+        ]
         schedulers = [one for one in objects if hasattr(one, "optimizer")]
         states = [one.state_dict() for one in schedulers]
         numbers = [{key: value for key, value in state.items() if _is_numeric(value)} for state in states]
         schedule = {_SCHEDULE: _digest(_text(states)), _SCHEDULE_NUMBERS: _digest(repr(numbers))}
         schedule |= {_RESUMED: ""} if resumed else {}
         _given[optimizer] = [_settings(group) | schedule for group in optimizer.param_groups]
+
+
+def hand_set_of(optimizer: Optimizer) -> list[dict[str, object]]:
+    """Return each group's momentum, weight decay and the like, as they were at `note_given`."""
+    return _hand_set.get(optimizer, [])
 
 
 def given_of(optimizer: Optimizer) -> list[dict[str, str]]:

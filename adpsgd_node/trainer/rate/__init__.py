@@ -9,6 +9,7 @@ it to its *position*, the number of steps that it would have made on one machine
 - `schedule.py` moves a scheduler to a position, forward or backward.
 - `foreign.py` recognizes schedulers of other classes by their calls, and moves them forward.
 - `plateau.py` shares the state of a `ReduceLROnPlateau`, which has no position, between the nodes.
+- `replayed_settings.py` keeps replayed epochs from changing momentum or weight decay a second time.
 - `override.py` replaces a method such as `step()` in place, as the script or its framework keeps using the object.
 - `scaled_rate.py` multiplies the scheduled rate by the factor of `scale_lr` or `adascale`, because one node's step
   moves the mean of n models by only 1/n. It does so only during `optimizer.step()`, so schedulers never see the factor.

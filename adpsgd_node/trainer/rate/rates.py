@@ -25,6 +25,7 @@ from adpsgd_node.trainer.rate import schedule
 from adpsgd_node.trainer.rate.foreign import ForeignSchedulers, may_be_scheduler
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
+from adpsgd_node.trainer.rate.replayed_settings import ReplayedSettings
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
 from adpsgd_node.trainer.reference import span_of
 from adpsgd_node.trainer.reporting.step_check import StepCheck
@@ -88,6 +89,7 @@ class Rates:
         """Each optimizer's last step before the node stopped, as the node's checkpoint has kept it; None if unknown."""
         self._noted: list[LastStep] = []
         """The records of each optimizer's last step that checkpoints read; each step updates them in place."""
+        self._settings = ReplayedSettings(self._optimizers if restored.rates else ())
         self._searches = self._steps_at_zero = 0
         self._length_is_checked = False
         self._channel, self._nodes = plateau, nodes
@@ -99,10 +101,11 @@ class Rates:
     def unproven(self) -> bool:
         """Whether the next step may have another rate than the run's, as a scheduler has yet to show what it counts.
 
-        This concerns at most the first two steps, and no scheduler that the script has restored itself.
+        This concerns at most the first two steps, and a scheduler that the script has restored itself only if the run
+        has gone on from there.
         """
         new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
-        new = [calls for calls in new if not (calls.own_position or calls.is_resumed)]
+        new = [calls for calls in new if calls.is_behind or not (calls.own_position or calls.is_resumed)]
         if not self._steps.tried:
             return bool(new)
         is_unmeasured = any(calls.within_passes and not calls.measured for calls in new)
@@ -126,6 +129,8 @@ class Rates:
         if self._searches:
             return
         unchanged = self._rates() == self.last
+        if replays:
+            self._settings.rewind()
         self._search()
         # A script without a scheduler may change its rates by hand, and will do so again in the epochs that it replays.
         # So it must start from its own initial rates, not from those of the node's checkpoint.
@@ -193,8 +198,11 @@ class Rates:
         steps = self._steps
         # A scheduler that was taken to count steps goes back here if a whole step has passed without a call.
         for follower, calls in self._calls.items() if first_of_pass or steps.tried == 1 else ():
-            if not calls.within_passes:
+            # A script that only calls `step(epoch)` chooses the position itself.
+            if not calls.within_passes and (calls.between_passes or calls.guessing or not follower.was_moved):
                 follower.catch_up()
+        if self._settings.rewound:
+            self._settings.before_step(trains=not steps.no_op)
         if self._foreign.called:
             self._follow_foreign()
         # A pass that begins with a no-op step may go on to train, as the first pass of a joining script does.

@@ -204,6 +204,11 @@ class Follower:
             self._go_to(run)
 
     @property
+    def was_moved(self) -> bool:
+        """Whether the script has moved the scheduler after this follower last did."""
+        return position(self.scheduler) != self._seen
+
+    @property
     def positions(self) -> tuple[int, int]:
         """Where this follower has moved the scheduler, and what the scheduler reported then; see `_remember`."""
         return self._at, self._seen

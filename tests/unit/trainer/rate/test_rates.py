@@ -144,6 +144,49 @@ def test_a_script_that_starts_again_has_the_rate_of_its_epoch(
     assert session(3 * SIZE, 4, str(tmp_path / "state-1.pt")) == [0.0125] * 4
 
 
+@pytest.mark.parametrize(("by_metric", "expected"), [(False, 0.08), (True, 0.04)])
+def test_a_replay_does_not_change_the_weight_decay_a_second_time(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, by_metric: bool, expected: float
+) -> None:
+    def last_decay(before: int, epochs: int, restore: str = "") -> float:
+        with scripts(monkeypatch) as script:
+            node = script.join(before=before, target=4 * SIZE, restore=restore, state_folder=str(tmp_path))
+            loader = node.loader(DataLoader(range(SIZE), 60, shuffle=True))
+            for epoch in range(epochs):
+                if epoch and not (by_metric and restore):
+                    script.optimizer.param_groups[0]["weight_decay"] *= 2
+                script.header.save_state = int(epoch == 2)
+                script.train(loader)
+            while script.header.state_saved < script.header.save_state:
+                select.select([], [], [], 0.01)
+            return script.optimizer.param_groups[0]["weight_decay"]
+
+    assert last_decay(0, 3) == 0.04
+    assert last_decay(3 * SIZE, 4, str(tmp_path / "state-1.pt")) == expected
+
+
+@pytest.mark.filterwarnings("ignore:The epoch parameter")
+@pytest.mark.parametrize("skipped", [0, 2])
+def test_a_scheduler_stays_at_the_epoch_that_the_script_gives_it(script: Script, skipped: int) -> None:
+    scheduler = lr_scheduler.ExponentialLR(script.optimizer, 0.5)
+    loader = script.join(before=skipped * SIZE, target=EPOCHS * SIZE).loader(DataLoader(range(SIZE), 60))
+    for epoch in range(EPOCHS):
+        script.train(loader)
+        scheduler.step(epoch + 1)
+    assert script.rates == [0.1 * 0.5**epoch for epoch in range(skipped, EPOCHS) for _ in range(4)]
+
+
+def test_a_restored_scheduler_reaches_the_runs_step_before_the_script_trains(script: Script) -> None:
+    scheduler = lr_scheduler.LambdaLR(script.optimizer, lambda step: 1 - step / 100)
+    scheduler.last_epoch = 24
+    loader = script.join(before=30 * 20, target=EPOCHS * SIZE).loader(DataLoader(range(SIZE), 20))
+    script.node._loop.skip_step(catching_up=True)  # as under --auto, where the first step is a no-op
+    for batch in loader:
+        script.train([batch])
+        scheduler.step()
+    assert script.rates[:2] == pytest.approx([0.07, 0.069])
+
+
 @pytest.mark.parametrize(
     ("when", "nodes", "warns"), [("step", 2, True), ("step", 1, False), ("epoch", 2, False), ("progress", 2, False)]
 )
