@@ -118,10 +118,10 @@ class ScriptWatch:
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
-                if STEP.weight == 1 or self._open_backwards > 1:
+                if STEP.weight == 1:
                     backward(tensors, *given, **named)
                 else:
-                    backward_with(STEP.weight, backward, tensors, *given, **named)
+                    backward_with(STEP.weight, live_optimizers(), backward, tensors, *given, **named)
             finally:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.

@@ -53,7 +53,7 @@ class DividedFit:
         if weight == 1:
             outputs = run(self._optimization, optimizer, index, *given)
         else:
-            with backward_weight(weight):
+            with backward_weight(weight, trainer.optimizers):
                 outputs = run(self._optimization, optimizer, index, *given)
         self._begins_step = trainer.global_step > before
         if self._begins_step and weight > 1 and not self._limit.allows(trainer.global_step):

@@ -143,7 +143,7 @@ class DividedTrainer:
         if self._weight == 1:
             return self._plain.training_step(self._trainer, *given, **named)
         self._trainer.current_gradient_accumulation_steps = self._whole
-        with backward_weight(self._weight):
+        with backward_weight(self._weight, [self._trainer.optimizer]):
             return self._weight * self._plain.training_step(self._trainer, *given, **named)
 
     def _on_step_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:

@@ -6,14 +6,15 @@
                                           optimizer.step()                          optimizer.step()
 
 The *number* is `n`, and the *gate* is the test that decides whether the optimizer steps. Each place is only a
-candidate: the backward passes of the script's first step show whether it is one. `micro_batch_uses` reads what else the
-script does with its micro-batches.
+candidate: the backward passes of the script's first step show whether it is one. `divisible` then checks what else the
+script does in a step.
 """
 
 from __future__ import annotations
 
 import ast
 import enum
+import functools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -60,6 +61,7 @@ class ModuleSource:
             if isinstance(node, Function):
                 self.functions[node.name].append(node)
         self._callers: dict[str, set[str]] = {}
+        self._called_in = functools.cache(lambda node: _called([node]))
 
     def above(self, node: ast.AST) -> Iterator[Any]:
         """Yield the nodes around a node, the innermost first."""
@@ -80,11 +82,7 @@ class ModuleSource:
             called = {name: _called(one for each in same for one in each.body) for name, same in self.functions.items()}
             while more := {name for name in called if name not in names and called[name] & names}:
                 names |= more
-        return not self._callers[method].isdisjoint(_called(nodes))
-
-    def callees(self, nodes: Iterable[ast.AST]) -> list[Function]:
-        """Return the module's functions that these nodes call directly."""
-        return [one for name in sorted(_called(nodes)) for one in self.functions.get(name, ())]
+        return any(self._callers[method] & self._called_in(node) for node in nodes)
 
 
 def _called(nodes: Iterable[ast.AST]) -> set[str]:

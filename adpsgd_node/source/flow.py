@@ -36,16 +36,12 @@ from adpsgd_node.source.values import (
     value_of,
 )
 
-MAX_DEPTH = 8
-"""Most calls inside each other that are traced."""
-MAX_EXPRESSIONS = 10_000
-"""Expressions after which a trace enters no further function, except on the way to the optimizer step."""
 MAX_NUMBERS = 3
 """Most numbers of a range for which the body of an inner loop is traced."""
 MAX_ROUNDS = 12
 """Most items of a list, such as parameter groups or callbacks, for which the body of an inner loop is traced."""
 
-_CONTENT = object()
+CONTENT = object()
 """Stands in the key of a variable for all that a list, dict or iterator holds."""
 _RESULT = object()
 """The key of the value that a function returns."""
@@ -62,13 +58,13 @@ def trace(frames: Sequence[Running], loop: Loop, counters: Collection[str]) -> G
     frames: the running functions from that of the loop inward.
     counters: the keys of the increments whose variables follow the run.
     """
-    first = _Trace(frames, counters, None)
+    first = Trace(frames, counters, None)
     first.round(loop).close()
-    return _Trace(frames, counters, first).round(loop)
+    return Trace(frames, counters, first).round(loop)
 
 
 @dataclass(eq=False)
-class _Call:
+class Call:
     """A function that is being traced."""
 
     code: CodeType
@@ -84,20 +80,25 @@ class _Call:
         return self.route if is_local else self.code.co_filename, name
 
 
-class _Trace:
+class Trace:
     """Goes through the statements of a round once."""
 
-    def __init__(self, frames: Sequence[Running], counters: Collection[str], first: _Trace | None) -> None:
+    max_depth = 8
+    """Most calls inside each other that are traced."""
+    max_expressions = 10_000
+    """Expressions after which the trace enters no further function, except on the way to the optimizer step."""
+
+    def __init__(self, frames: Sequence[Running], counters: Collection[str], first: Trace | None) -> None:
         self._graph, self._counters, self._first = Graph(), counters, first
         self._changed: dict[Hashable, Any] = {}
         """The variables that the round assigns, each with its present value."""
-        self._settings: set[Hashable] = set()
+        self.settings: set[Hashable] = set()
         """Those of them that are in a parameter group."""
         self._counted: Variables = {}
         self._frames = list(frames[1:])
         """The running functions that the trace has not entered yet."""
         self._package = frames[0].module.partition(".")[0]
-        self._call = _Call(frames[0].frame.f_code, frames[0].variables, (), frames[0])
+        self._call = Call(frames[0].frame.f_code, frames[0].variables, (), frames[0])
         self._variables: Variables = {}
         self._path = Value(known=True, term="True")
         self._continues: list[tuple[Value, Variables]] = []
@@ -135,7 +136,7 @@ class _Trace:
                 for item in self._items(whole) or [Value(data=[whole])]:
                     self._assign(target, item, node)
                     self._body_of_loop(node)
-                    if self._expressions > MAX_EXPRESSIONS:
+                    if self._expressions > self.max_expressions:
                         break
             case ast.While(test, body):
                 self._body_of_loop(ast.While(test, [ast.copy_location(ast.If(test, body, []), node)], []))
@@ -218,14 +219,14 @@ class _Trace:
             return
         if self._frames:  # a library has called it
             running = self._frames.pop(0)
-            inner = _Call(running.frame.f_code, running.variables, (*call.route, node), running)
+            inner = Call(running.frame.f_code, running.variables, (*call.route, node), running)
             self._enter(inner, running.scope.node.body, {})
         elif not self._graph.to_step:
             self._graph.to_step.update(self._path.tests())
             self._note_rates()
 
     def _note_rates(self) -> None:
-        settings = self._first._settings if self._first else ()
+        settings = self._first.settings if self._first else ()
         self._graph.rates += [self._variables.get(key) or self._earlier(key) for key in settings]
 
     # Variables
@@ -237,10 +238,10 @@ class _Trace:
         assert isinstance(node, ast.Attribute | ast.Subscript)
         owner = self._value(node.value, whole=False)
         if isinstance(node, ast.Attribute):
-            return _key_in(owner, node.attr), value_of(f"owner.{node.attr}", {"owner": owner.known}), [owner]
+            return key_in(owner, node.attr), value_of(f"owner.{node.attr}", {"owner": owner.known}), [owner]
         index = self._value(node.slice)
         present = value_of("owner[index]", {"owner": owner.known, "index": index.known})
-        return _key_in(owner, _as_key(index)), present, [owner, index]
+        return key_in(owner, _as_key(index)), present, [owner, index]
 
     def _read(self, node: ast.expr) -> Value:
         key, present, parts = self._place(node)
@@ -251,7 +252,7 @@ class _Trace:
             getter = inspect.getattr_static(type(parts[0].known), node.attr, None)
             if type(getter) is property and (result := self._traced(getter.fget, parts, {}, node)) is not None:
                 return result
-        if len(parts) == 2 and self._changes(_key_in(parts[0], _CONTENT)) and type(parts[0].known) is list:
+        if len(parts) == 2 and self._changes(key_in(parts[0], CONTENT)) and type(parts[0].known) is list:
             return Value(data=[self._with_content(parts[0])], selectors=parts[1:])  # its items may have moved
         term = term_of("{}[{}]", parts) if len(parts) == 2 else None
         return self._new(present, term, data=parts[:1], selectors=parts[1:])
@@ -264,7 +265,7 @@ class _Trace:
         elif isinstance(target, ast.Name | ast.Attribute | ast.Subscript):
             key, present, parts = self._place(target)
             if len(parts) == 2 and type(parts[0].known) is dict and {"params", _RATE} <= parts[0].known.keys():
-                self._settings.add(key)
+                self.settings.add(key)
             elif len(parts) == 2 and parts[0].known is UNKNOWN:
                 self._fill(parts[0], [value], node)
             elif parts and "_modules" in attributes_of(parts[0].known):
@@ -298,12 +299,12 @@ class _Trace:
 
     def _fill(self, owner: Value, added: Sequence[Value], node: ast.stmt | ast.expr) -> Value:
         """Note that a container or iterator changes."""
-        key = _key_in(owner, _CONTENT)
+        key = key_in(owner, CONTENT)
         earlier = self._variables.get(key) or (owner if owner.known is UNKNOWN else self._start(key, UNKNOWN))
         return self._store(key, UNKNOWN, Value(data=[earlier, *added]), node)
 
     def _with_content(self, owner: Value) -> Value:
-        if (owner.known is UNKNOWN or is_plain(owner.known)) and self._changes(key := _key_in(owner, _CONTENT)):
+        if (owner.known is UNKNOWN or is_plain(owner.known)) and self._changes(key := key_in(owner, CONTENT)):
             return self._variables.get(key) or self._start(key, UNKNOWN)
         return owner
 
@@ -385,7 +386,7 @@ class _Trace:
             parts = [one] if isinstance(target, ast.Name) else one.items or ()
             self._variables.update(zip(keys, [*parts, *[Value(data=[one])] * len(keys)], strict=False))
             items.append(self._value(item))
-            if self._expressions > MAX_EXPRESSIONS:
+            if self._expressions > self.max_expressions:
                 break
         self._variables = {key: one for key, one in self._variables.items() if key not in keys} | hidden
         return Value(data=items)
@@ -458,7 +459,11 @@ class _Trace:
             self._note_rates()
         elif (result := self._by_builtin(node, called, owner, given)) is not None:
             return result
-        parts = [called, *arguments]
+        return self._by_library(called, owner, given, named)
+
+    def _by_library(self, called: Value, owner: Value, given: list[Value], named: dict[str, Value]) -> Value:
+        """Return the result of a function whose source is not read."""
+        parts = [called, *given, *named.values()]
         form = f"{{}}({', '.join([*['{}'] * len(given), *(f'{one}={{}}' for one in named)])})"
         names = {f"_{at}": one.known for at, one in enumerate(parts)}
         known = UNKNOWN if is_own(unwrapped(called.known)[0]) else value_of(form.format(*names), names)
@@ -479,7 +484,7 @@ class _Trace:
         match node:
             case ast.Call(ast.Attribute(_, "append" | "extend" | "pop" | "popleft")):
                 return self._fill(owner, given, node)
-            case ast.Call(ast.Attribute(table, "get"), [key, *_]) if self._changes(_key_in(owner, _as_key(given[0]))):
+            case ast.Call(ast.Attribute(table, "get"), [key, *_]) if self._changes(key_in(owner, _as_key(given[0]))):
                 return self._read(ast.Subscript(table, key))
             case ast.Call(ast.Attribute(table, "update"), positional, keywords) if type(owner.known) is dict:
                 displays = (one for one in positional if isinstance(one, ast.Dict))
@@ -497,7 +502,7 @@ class _Trace:
         numbers = [one for one in inputs if one.term is not None]
         for optimizer in filter(None, (optimizer_in(one.known) for one in inputs)):
             for group in self._items(self._new(value_of("one.param_groups", {"one": optimizer}))):
-                self._settings.add(key := _key_in(group, _RATE))
+                self.settings.add(key := key_in(group, _RATE))
                 self._store(key, UNKNOWN, Value(data=numbers, is_opaque=True), node)
 
     def _has_counter(self, called: Any) -> bool:
@@ -522,7 +527,7 @@ class _Trace:
         is_here = caller.running is not None and node in ast.walk(caller.running.statement)
         at = next((at for at, one in enumerate(self._frames) if is_here and one.frame.f_code is code), None)
         is_near = is_own(function) or str(function.__module__).partition(".")[0] == self._package
-        is_in_limits = len(caller.route) < MAX_DEPTH and self._expressions < MAX_EXPRESSIONS
+        is_in_limits = len(caller.route) < self.max_depth and self._expressions < self.max_expressions
         if at is None and not (is_near and is_in_limits and code is not caller.code):
             return None
         try:
@@ -533,7 +538,7 @@ class _Trace:
             return None
         arguments.apply_defaults()
         unset = dict.fromkeys(code.co_varnames, UNKNOWN)
-        call = _Call(code, outer_variables(function).new_child(unset), (*caller.route, node))
+        call = Call(code, outer_variables(function).new_child(unset), (*caller.route, node))
         if at is not None:
             call.running, self._frames = self._frames[at], self._frames[at + 1 :]
             call.namespace = call.running.variables
@@ -542,7 +547,7 @@ class _Trace:
         self._in_module = was_in_module
         return result
 
-    def _enter(self, call: _Call, body: Sequence[ast.stmt], arguments: dict[str, Any]) -> Value:
+    def _enter(self, call: Call, body: Sequence[ast.stmt], arguments: dict[str, Any]) -> Value:
         caller, path, self._call = self._call, self._path, call
         for name, given in arguments.items():
             rest = given.values() if type(given) is dict else given if type(given) is tuple else ()  # of `*` and `**`
@@ -558,12 +563,13 @@ class _Trace:
         return self._variables.pop(_RESULT, Value())
 
 
-def _key_in(owner: Value, part: object) -> Hashable:
+def key_in(owner: Value, part: object) -> Hashable:
+    """Return the key of an object's attribute, item or `CONTENT`."""
     return owner if owner.known is UNKNOWN else id(owner.known), part
 
 
 def _as_key(index: Value) -> object:
-    return index.known if type(index.known) in (str, int) else _CONTENT
+    return index.known if type(index.known) in (str, int) else CONTENT
 
 
 def _has_rate_for_optimizer(arguments: Sequence[Value]) -> bool:

@@ -1,4 +1,4 @@
-"""Read what a script that accumulates gradients does with its number, its indices and its sums over micro-batches.
+"""Read what a script that accumulates gradients does with its indices and its sums over micro-batches.
 
 A divided step leaves the script's number as it is, and ends after fewer micro-batches. So two things must be adjusted:
 
@@ -7,13 +7,14 @@ A divided step leaves the script's number as it is, and ends after fewer micro-b
 - A *sum* over micro-batches, such as the loss that the script logs, lacks those that were left out. It gets the weight
   of the gradient, unless the script divides it by its own count of micro-batches or samples.
 
-Any other use of the number or of an inner loop's index is an *obstacle*, which keeps the steps whole.
+This file only reads spellings, as the loop is rewritten before it runs. `divisible` decides whether it is divided.
 """
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterable, Iterator
+import functools
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any
@@ -34,14 +35,12 @@ from adpsgd_node.source.syntax import (
     called_name,
     incremented,
     is_variable,
-    last_name,
     reset,
     variables,
     walk,
 )
 
 _DIVIDING = frozenset({"div", "div_", "_foreach_div_"})
-_CONVERTING = frozenset({"int", "float", "min", "max", "ceil", "floor", "round"})
 _SHOWING = frozenset({"print", "format", "str", "debug", "info"})
 
 
@@ -73,28 +72,48 @@ class Uses:
         regular = filter(self._is_regular, statements_of(region.body))
         self._increments = [(ast.unparse(found[0]), found[1]) for one in regular if (found := incremented(one))]
         self._backwards = [one for one in self._simple(self._each) if source.calls([one], "backward")]
-        self._of_loss = self._find_inputs_of_loss()
         self._divisions = list(_divisions_in(candidate.scope.body))
         self.indices = list(self._index_uses())
-        self.sums = list(self._weighted_sums())
-        """Each expression that gets the gradient's weight, and whether it does so even if it is a whole number."""
-        self.obstacle = next(self._obstacles(), None)
-        """The first line that keeps the steps whole, with what the script does there."""
-        self.chooses_data = candidate.form is Form.GATE and not self._of_loss.isdisjoint(self._indices)
-        """Whether the loss depends on an index, which may then choose the data."""
+        self.has_plain_gate = candidate.form is not Form.GATE or any(use.is_gate and use.wanted for use in self.indices)
+        """Whether the gate, if there is one, simply tests an index."""
+        self.counts_at_step = {
+            use.operand for use in self.indices if use.operand in self._once and self.restarts_in_each_step(use.index)
+        }
+        """The reads of an index that give the number of the step's micro-batches."""
+        self._list_sums = list(self._sums_of_lists())
+        self.plain_sums_of_lists = {call for call in self._list_sums if [*map(is_variable, call.args)] == [True]}
+        self.amounts = [amount for name, amount in self._increments if name not in self._indices] + [*self._list_sums]
+        """The expressions that can be given the gradient's weight."""
+
+    def is_sum_over_step(self, variable: ast.expr, amount: ast.expr) -> bool:
+        """Return whether an increment can get the weight, and adds to a sum that begins again in each step."""
+        return amount in self.amounts and self.restarts_in_each_step(ast.unparse(variable))
+
+    def other_uses_of_position(self) -> Iterator[ast.expr]:
+        """Yield the reads of a micro-batch's position in its step that neither test, count nor print it."""
+        adjusted = {node for use in self.indices for node in ast.walk(use.operand)}
+        untested = {use.modulo for use in self.indices if use.modulo and not use.wanted}
+        for node in self._each:
+            is_remainder = node in untested and self._is_number(node.right)
+            if is_remainder or (self._is_inner_index(node) and node not in adjusted):
+                counts = (pair[0] for above in self._source.above(node) if (pair := incremented(above)))
+                if ast.unparse(node) not in map(ast.unparse, counts) and not self._is_shown(node):
+                    yield node
 
     def restarts_in_each_step(self, variable: str) -> bool:
         """Return whether the script sets a variable back once in each step."""
-        candidate = self._candidate
+        return variable in self._restarting
+
+    @functools.cached_property
+    def _restarting(self) -> set[str]:
+        candidate, header = self._candidate, []
         if candidate.form is Form.INNER_LOOP:
-            blocks = [candidate.around.body]
-            if variable in variables(candidate.region.target):  # type: ignore[union-attr]
-                return True
+            blocks, header = [candidate.around.body], variables(candidate.region.target)  # type: ignore[union-attr]
         else:
             branches = (one for one in self._each if isinstance(one, ast.If) and self._tests_position(one.test))
             blocks = [candidate.once, *(one.body for one in branches)]
         direct = self._simple(one for block in blocks for one in statements_of(block, branches=False))
-        return variable in reset(direct) or variable in _receivers(walk(direct), "clear", "zero_")
+        return {*header, *reset(direct), *_receivers(walk(direct), "clear", "zero_")}
 
     def follows_backward(self, node: ast.expr) -> bool:
         """Return whether an expression comes after the backward passes of its micro-batch."""
@@ -198,48 +217,28 @@ class Uses:
                     return False
         return statement not in self._once
 
-    def _find_inputs_of_loss(self) -> set[str]:
-        """Return the variables from which a micro-batch's backward pass is computed, and not only switched on."""
-        names = {name for one in self._backwards for name in _read(one.value)}
-        statements = [one for one in self._simple(self._each) if not isinstance(one, ast.Expr)]
-        for _ in range(2):  # a loop may read its next batch after the forward pass
-            for node in reversed(statements):
-                if not names.isdisjoint(assigned([node])):
-                    names |= _read(node.value)
-        return names
+    def weighted_sums(self, is_of_batch: Callable[[ast.expr], bool]) -> Iterator[tuple[ast.expr, bool]]:
+        """Yield the `amounts` that the script's logs need weighted, each with whether that includes whole numbers.
 
-    def _is_of_batch(self, expression: ast.expr) -> bool:
-        """Return whether an expression is computed from a micro-batch, unlike a constant or a duration."""
-        names = (self._of_loss & set(assigned([self._candidate.region, *self._each]))) - set(self._indices)
-
-        def depends(value: ast.expr) -> bool:
-            calls = (one for one in ast.walk(value) if isinstance(one, ast.Call) and not is_pure(one))
-            is_computed = any(one.args or one.keywords for one in calls) or self._source.calls([value], "backward")
-            return is_computed or not names.isdisjoint(_read(value))
-
-        for node in self._simple(self._each):
-            if depends(node.value):
-                names.update(assigned([node]))
-        return depends(expression)
-
-    def _weighted_sums(self) -> Iterator[tuple[ast.expr, bool]]:
+        is_of_batch: tells whether an amount is computed from a micro-batch.
+        """
         fresh = reset(self._simple(one for one in statements_of(self._candidate.region.body, branches=False)))
         fresh -= reset(self._candidate.once)
-        sums = {name for name, _ in self._increments} - fresh - self._of_loss
+        sums = {name for name, _ in self._increments} - fresh
         for name, amount in self._increments:
             if name not in sums or name in self._indices:
                 continue
             divisors = [divisor for total, divisor in self._divisions if name in _read(total)]
             if self.restarts_in_each_step(name):  # all sums of a step have the weight, so their ratios stay
-                if self._is_of_batch(amount) or any(name in _read(divisor) for _, divisor in self._divisions):
+                if is_of_batch(amount) or any(name in _read(divisor) for _, divisor in self._divisions):
                     yield amount, self._is_in_ratio(name, sums)
-            elif self._is_of_batch(amount):
+            elif is_of_batch(amount):
                 is_mean = (
                     any(self._counts(one, sums) for one in divisors) if divisors else self._is_in_ratio(name, sums)
                 )
                 if not is_mean:
                     yield amount, bool(divisors)
-        yield from ((call, False) for call in self._sums_of_lists())
+        yield from ((call, False) for call in self._list_sums)
 
     def _counts(self, divisor: ast.expr, sums: set[str]) -> bool:
         """Return whether a divisor counts micro-batches or their samples, and not steps."""
@@ -249,10 +248,12 @@ class Uses:
         return (has_length or has_count) and not any(map(self._is_number, nodes))
 
     def _is_in_ratio(self, name: str, sums: set[str]) -> bool:
-        """Return whether a sum is in a division, or is returned with another sum for the caller to divide them."""
-        returned = (_read(one) for one in walk(self._candidate.scope.body) if isinstance(one, ast.Return))
+        """Return whether a sum is in a division, or goes with another sum to a function that may divide them."""
+        handing = [node for node in walk(self._candidate.scope.body) if isinstance(node, ast.Return)]
+        if self.restarts_in_each_step(name):
+            handing += [node for node in self._once if isinstance(node, ast.Call)]
         is_divided = any(name in _read(total) | _read(divisor) for total, divisor in self._divisions)
-        return is_divided or any(name in names and len(names & sums) > 1 for names in returned)
+        return is_divided or any(name in names and len(names & sums) > 1 for names in map(_read, handing))
 
     def _lists(self) -> set[str]:
         """Return the lists that have an item for each micro-batch of a step."""
@@ -266,97 +267,6 @@ class Uses:
                 means.update(ast.walk(node))
                 yield node
 
-    # Obstacles
-
-    def _obstacles(self) -> Iterator[tuple[int, str]]:
-        candidate, source = self._candidate, self._source
-        adjusted = {one for use in self.indices for one in ast.walk(use.operand)}
-        if candidate.form is Form.GATE and not any(use.is_gate and use.wanted for use in self.indices):
-            yield candidate.mark.lineno, "does not simply count the micro-batches"
-        for node in walk(candidate.around.body):
-            if self._is_number(node) and not self._is_understood(node):
-                yield node.lineno, "uses the number of micro-batches in a way that --auto does not understand"
-        for node in self._each:
-            is_counted = any(incremented(one) for one in source.above(node)) and ast.unparse(node) not in self._of_loss
-            if self._is_inner_index(node) and node not in adjusted and not (is_counted or self._is_shown(node)):
-                yield node.lineno, "depends on the position of a micro-batch in its step"
-        for name, amount in self._increments:
-            if name in self._of_loss and self.restarts_in_each_step(name):
-                yield amount.lineno, "carries a value from one micro-batch to the next"
-        for node in walk(one for function in source.callees(candidate.region.body) for one in function.body):
-            if is_modulo(node) and is_variable(node.right) and self._has_name_of_number(node.right):
-                yield node.lineno, "counts the micro-batches in another function"
-        yield from self._schedules_by_micro_batch()
-        yield from self._losses_of_one_position()
-        yield from self._unknown_normalizers()
-
-    def _schedules_by_micro_batch(self) -> Iterator[tuple[int, str]]:
-        """Yield the lines that move a setting on with each micro-batch, as `rate *= 0.999` does."""
-        direct = [one for one in statements_of(self._candidate.region.body, branches=False) if one not in self._once]
-        fresh = set(assigned(one for one in self._each if isinstance(one, ast.Assign)))
-        fresh.update(self._indices, variables(getattr(self._candidate.region, "target", ast.Pass())))
-        for node in direct:
-            if isinstance(node, ast.AugAssign) and fresh.isdisjoint(_read(node.target)):
-                is_setting = not isinstance(node.op, ast.Add) or ast.unparse(node.target) in self._of_loss
-                if is_setting and not self._is_of_batch(node.value):
-                    yield node.lineno, "changes a setting with each micro-batch"
-
-    def _losses_of_one_position(self) -> Iterator[tuple[int, str]]:
-        """Yield the lines that change the loss of only one micro-batch in each step, which must get no weight."""
-        last = max((one.lineno for one in self._backwards), default=0)
-        for node in self._each:
-            if isinstance(node, ast.If) and node.lineno < last and self._tests_position(node.test):
-                differing = set(assigned(node.body)) ^ set(assigned(node.orelse))
-                if differing & self._of_loss and not isinstance(node.body[-1], ast.Continue):
-                    yield node.lineno, "gives one micro-batch of each step another loss"
-        for name in self._lists() & self._of_loss:
-            yield last, f"computes a loss from {name}, which holds several micro-batches"
-
-    def _unknown_normalizers(self) -> Iterator[tuple[int, str]]:
-        """Yield the lines that may divide the gradient by a count of the step that lacks the gradient's weight."""
-        once, source = self._candidate.once, self._source
-        before = once[: next((at for at, one in enumerate(once, 1) if source.calls([one], "step")), 0)]
-        if any(self._mentions_number(divisor) for _, divisor in _divisions_in(self._simple(self._each))):
-            return  # the loss is a mean already
-        lists = self._lists()
-        known = {name for name, _ in self._increments if self.restarts_in_each_step(name)}
-        for node in self._simple(walk([*before, *(one for each in source.callees(before) for one in each.body)])):
-            has_gradient = any(getattr(one, "attr", "") == "grad" for one in ast.walk(node))
-            for total, divisor in _divisions_in([node]):
-                is_known = self._mentions_number(divisor) or _read(divisor) <= known
-                if (has_gradient and not is_known) or (lists & _read(divisor) and not lists & _read(total)):
-                    yield node.lineno, "scales the gradient by a number that --auto does not understand"
-
-    def _is_understood(self, node: ast.AST, *, in_callee: bool = False) -> bool:
-        """Return whether a use of the number keeps its meaning in a step with fewer micro-batches."""
-        candidate, parent = self._candidate, self._source.parents[node]
-        if candidate.mark in self._source.above(node) or self._is_shown(node):
-            return True
-        if isinstance(getattr(node, "ctx", None), ast.Store):  # a change shows while the script runs
-            return True
-        if isinstance(node, ast.Constant):  # the same digits usually mean something else
-            return not isinstance(parent, ast.Call) or called_name(parent) != "range"
-        if is_modulo(parent) and parent.right is node:
-            is_test = any(use.modulo is parent for use in self.indices) and self._compared_with(parent) is not None
-            is_fixed = not in_callee and _read(parent.left).isdisjoint([*assigned(self._each), *self._indices])
-            return is_test or is_fixed
-        call = self._source.parents[parent] if isinstance(parent, ast.keyword) else parent
-        if not isinstance(call, ast.Call):
-            return isinstance(parent, ast.BinOp | ast.AugAssign | ast.Compare | ast.Dict | ast.If | ast.BoolOp)
-        if called_name(call) in _CONVERTING:
-            return self._is_understood(call, in_callee=in_callee)
-        return called_name(call) in _DIVIDING or (not in_callee and self._callee_understands(call, node))
-
-    def _callee_understands(self, call: ast.Call, argument: Any) -> bool:
-        """Return whether a function of the module does only what is understood with one of its arguments."""
-        functions = self._source.functions.get(called_name(call), [])
-        if len(functions) != 1 or any(isinstance(one, ast.Starred) for one in call.args):
-            return False
-        names = [one.arg for one in functions[0].args.args][isinstance(call.func, ast.Attribute) :]
-        given = {**dict(zip(call.args, names, strict=False)), **{one.value: one.arg for one in call.keywords}}
-        reads = [one for one in ast.walk(functions[0]) if isinstance(one, ast.Name) and one.id == given.get(argument)]
-        return bool(reads) and all(self._is_understood(one, in_callee=True) for one in reads)
-
     def _is_shown(self, node: ast.AST) -> bool:
         """Return whether an expression only goes into a text."""
         user = next(one for one in self._source.above(node) if not isinstance(one, ast.BinOp | ast.Tuple))
@@ -366,9 +276,6 @@ class Uses:
         if self._candidate.form is Form.ACCELERATE and getattr(node, "attr", "") == "gradient_accumulation_steps":
             return True
         return type(node) is type(self._candidate.number) and ast.unparse(node) == self._number
-
-    def _has_name_of_number(self, variable: ast.expr) -> bool:
-        return last_name(ast.unparse(variable)) == last_name(self._number)
 
     def _mentions_number(self, expression: ast.AST) -> bool:
         return any(map(self._is_number, ast.walk(expression)))

@@ -1,45 +1,70 @@
-"""Give the backward passes of a divided step the weight that makes up for the micro-batches which are left out.
+"""Give the gradients of a divided step the weight that makes up for the micro-batches which are left out.
 
 A step of `part` of the script's `whole` micro-batches has the weight `whole / part`. If the script divides each loss by
 `whole`, the gradient is then the mean of the step's micro-batches. If it adds up its losses, the gradient is as large
 as that of a whole step. Either holds before the script clips the gradient, and however it spells its division.
+
+The weight is applied where autograd adds to a parameter's `grad`, and not to the loss. The gradients of activations and
+inputs thus stay the script's own, and a backward pass that continues from one of them does not get the weight twice.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.model.sharded import is_sharded
+
+_weighted: set[Any] = set()
+"""The accumulators that have a hook at present. Reentrant checkpointing runs one backward pass inside another, and
+both may reach the same parameter."""
 
 
 def backward_with(
-    weight: float, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *given: Any, **named: Any
+    weight: float, optimizers: Iterable[Any], backward: Callable[..., None], tensors: Any, *given: Any, **named: Any
 ) -> None:
-    """Call `backward`, which has the arguments of `torch.autograd.backward`, so that gradients get a weight."""
-    roots = _listed(tensors)
-    seeds = [None] * len(roots) if grad_tensors is None else _listed(grad_tensors)
-    pairs = zip(roots, seeds, strict=True)
-    weighted = [torch.full_like(root, weight) if seed is None else seed * weight for root, seed in pairs]
-    backward(roots, weighted, *given, **named)
+    """Call `backward`, which has the arguments of `torch.autograd.backward`, and weight the optimizers' gradients."""
+    trained = {
+        id(parameter): parameter
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    }
+    # FSDP computes with gathered copies of the parameters, which no optimizer has.
+    has_copies = any(map(is_sharded, trained.values()))
+
+    def weigh(gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
+        return tuple(None if gradient is None else gradient * weight for gradient in gradients)
+
+    roots = [tensors] if isinstance(tensors, Tensor | GradientEdge) else list(tensors)
+    hooks = {
+        accumulator: accumulator.register_prehook(weigh)
+        for accumulator in _accumulators(roots) - _weighted
+        if id(accumulator.variable) in trained or (has_copies and isinstance(accumulator.variable, torch.nn.Parameter))
+    }
+    _weighted.update(hooks)
+    try:
+        backward(roots, *given, **named)
+    finally:
+        _weighted.difference_update(hooks)
+        for hook in hooks.values():
+            hook.remove()
 
 
 @contextlib.contextmanager
-def backward_weight(weight: float) -> Iterator[None]:
-    """Give a weight to each backward pass in a `with` block."""
-    backward = torch.autograd.backward
+def backward_weight(weight: float, optimizers: Iterable[Any]) -> Iterator[None]:
+    """Give a weight to what the backward passes in a `with` block add to the gradients of these optimizers."""
+    backward, optimizers = torch.autograd.backward, list(optimizers)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def weighted(*given: Any, **named: Any) -> None:
-        # Reentrant checkpointing calls it again, with gradients that have the weight.
-        patch_again = Patch.DIVIDED_STEP.put(torch.autograd, "backward", backward)
-        try:
-            backward_with(weight, backward, *given, **named)
-        finally:
-            patch_again()
+        backward_with(weight, optimizers, backward, *given, **named)
 
     undo = Patch.DIVIDED_STEP.put(torch.autograd, "backward", weighted)
     try:
@@ -48,5 +73,15 @@ def backward_weight(weight: float) -> Iterator[None]:
         undo()
 
 
-def _listed(tensors: Any) -> list[Any]:
-    return [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
+def _accumulators(roots: list[Any]) -> set[Any]:
+    """Return the nodes that add to a leaf's `grad`, in autograd's graph below these tensors or edges."""
+    # A root without a gradient is left for `backward` to refuse, in its own words.
+    edges = [get_gradient_edge(root) if getattr(root, "requires_grad", False) else root for root in roots]
+    nodes = [edge.node for edge in edges if isinstance(edge, GradientEdge)]
+    seen = {None, *nodes}
+    for node in nodes:
+        for below, _ in node.next_functions:
+            if below not in seen:
+                seen.add(below)
+                nodes.append(below)
+    return {node for node in nodes if type(node).__name__ == "AccumulateGrad"}

@@ -14,11 +14,12 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]
 WHOLE, DIVIDED_STEPS = 8, 12
 
 HEAD = f"""
-import contextlib, json, os, sys, time, torch
+import contextlib, itertools, json, os, sys, time, torch
 torch.set_num_threads(1)
 name, pause, whole = sys.argv[1], float(sys.argv[2]), {WHOLE}
 rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 data, batch, taken = [dict(labels=row) for row in range(40_000)], 2 // ranks, []
+turns, slots = itertools.cycle(range(whole)), []
 
 class Net(torch.nn.Module):
     def __init__(self):
@@ -29,12 +30,16 @@ class Net(torch.nn.Module):
         taken.append(labels.tolist())
         loss = (self.layer(torch.randn(len(labels), 16)) - torch.randn(len(labels), 1)).square().mean()
         # The probe's gradient is the weight of each micro-batch, provided that the ranks have averaged it.
-        return dict(loss=loss + self.probe[len(taken) - 1] * (1 + 2 * rank) / ranks)
+        slots.append(slot := next(turns))
+        return dict(loss=loss + self.probe[slot] * (1 + 2 * rank) / ranks)
 
 def note():
     with open(f"{{name}}-{{rank}}.jsonl", "a") as notes:
-        print(json.dumps(dict(rows=taken, weights=model.probe.grad.tolist(), pid=os.getpid())), file=notes)
+        weights = model.probe.grad.tolist()
+        print(json.dumps(dict(rows=taken, weights=weights[slots[0] :] + weights[: slots[0]],
+                              pid=os.getpid())), file=notes)
     taken.clear()
+    slots.clear()
 
 net = model = Net()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)

@@ -144,6 +144,12 @@ def loss_of(*given):
     loss = unwatched_loss_of(*given)
     loss.register_hook(lambda gradient: shares.append(gradient.item()))
     return loss
+# The loss has the script's own factor. That of the node lies between a parameter's gradient and what is added to it.
+def note_added(_, added):
+    shares[-1] *= round(added[0].item() / computed.pop().item(), 6)
+computed, accumulator = [], torch.autograd.graph.get_gradient_edge(model[-1].bias).node
+model[-1].bias.register_hook(computed.append)
+accumulator.register_hook(note_added)
 def note_shares(*_):
     note("shares", shares=shares[:])
     shares.clear()

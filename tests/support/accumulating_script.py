@@ -35,7 +35,8 @@ class AccumulatingScript:
 
         def went_backward(*given: Any, **named: Any) -> None:
             STEP.backwards += 1
-            backward_with(STEP.weight, backward, *given, **named)
+            watched = SimpleNamespace(param_groups=[{"params": self._losses}])
+            backward_with(STEP.weight, [watched], backward, *given, **named)
 
         patch.setattr(torch.autograd, "backward", went_backward)
         patch.setattr(division, "inform", self.said.append)
@@ -63,9 +64,9 @@ class AccumulatingScript:
         )
         return self._loss_of
 
-    def _loss_of(self, *_: Any) -> torch.Tensor:
-        self._losses.append(torch.tensor(LOSS, requires_grad=True))
-        return self._losses[-1] + 0 * self.counted.script.model(torch.ones(1, 1)).sum()
+    def _loss_of(self, *inputs: Any) -> torch.Tensor:
+        self._losses.append(loss := torch.tensor(LOSS, requires_grad=True))
+        return loss + 0 * len(inputs) * self.counted.script.model(torch.ones(1, 1)).sum()
 
 
 def accumulating_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[AccumulatingScript]:

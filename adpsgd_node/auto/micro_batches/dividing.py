@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import functools
 import os
 
 from adpsgd_node.auto.counters.site import SITES, Site
-from adpsgd_node.auto.micro_batches.window import STEP, Window
+from adpsgd_node.auto.micro_batches.window import MAX_UNSTEPPED, STEP, Window
 from adpsgd_node.config import auto_options
 from adpsgd_node.source.accumulation import Form
+from adpsgd_node.source.divisible import judge
 from adpsgd_node.source.syntax import last_name, quoted
 from adpsgd_node.trainer.loop import Loop
 
 TRIES = 8
 """Steps within which one must confirm a loop. The first step of an epoch may be short, and that of a scaler long."""
+READ_FACTOR = 8
+"""The source is read again after 8, 64, 512 steps and so on, as its branches and counters may have changed."""
 
 
 class Dividing:
@@ -31,6 +35,12 @@ class Dividing:
         """The script's variables that grow with each micro-batch of that loop."""
         self._tries = self._backwards = 0
         """The steps that have confirmed no loop, and the value of `STEP.backwards` at the last step."""
+        self._backwards_each = 0
+        """The backward passes of each micro-batch in the step that has confirmed the loop."""
+        self._steps, self._read_at = 0, READ_FACTOR
+        """The steps since then, and the step after which the source is read again."""
+        self._any_part = True
+        """Whether a part need not be a divisor of the whole."""
 
     def stepped(self) -> None:
         """Note that a round of optimizer steps has ended, and choose the part of the next one."""
@@ -39,7 +49,7 @@ class Dividing:
         for window in windows:
             window.end()
             window.has_stepped = True
-        if self._loop.steps.detached or not backwards:
+        if self._loop.steps.detached or not (backwards or (self._window in windows and self._loop.division.whole)):
             return
         if self._window is not None and self._window not in windows:  # a later stage has another loop
             self._withdraw(self._window)
@@ -47,11 +57,14 @@ class Dividing:
             self._retire(windows)
         elif self._window is None:
             self._confirm(windows, backwards)
-        elif reason := self._why_no_longer(self._window):
-            self._withdraw(self._window)
-            self._retire(windows)
+        elif self._window.number != self._window.whole:
+            self._give_up(self._window, "has a number of micro-batches that changes while the script trains")
+        elif self._loop.division.whole and (reason := self._why_no_longer(self._window, backwards)):
+            # The script's own index may be in the middle of a step, so the window goes on to end the steps.
+            self.complete_loop()
+            STEP.to_leave_out = 0
             self._loop.division.decline(reason)
-        if self._window is not None:
+        if self._window is not None and self._loop.division.whole:
             self._choose_part(self._window)
 
     def note_counters(self) -> None:
@@ -78,8 +91,12 @@ class Dividing:
         reason = self._why_not(trained, backwards)
         # In a first step of two, a counter of micro-batches may have grown only once, like a counter of steps.
         if not reason and (trained[0].position > 1 or loop.steps.tried > 1):
-            self._retire([one for one in windows if one is not trained[0]])
-            self._offer(trained[0])
+            reason = self._read(trained[0], trained[0].position + 1)
+            self._retire([window for window in windows if reason or window is not trained[0]])
+            if reason:
+                loop.division.decline(reason)
+            else:
+                self._offer(trained[0])
             return
         for window in windows:
             window.positions.clear()
@@ -96,40 +113,83 @@ class Dividing:
     def _why_not(self, windows: list[Window], backwards: int) -> str:
         """Return why the last step does not confirm that its loop can be divided; empty if it does."""
         for window in windows:
-            if window.obstacle is not None:
-                return f"{_place(window, window.obstacle[0])} {window.obstacle[1]}"
+            if window.obstacle:
+                return f"{_place(window.file, window.line)} {window.obstacle}"
         if not windows:
             return (
                 f"a step has {backwards} backward passes, but --auto has found no `for micro in range(n):`, "
                 "`if (i + 1) % n == 0:` or `with accelerator.accumulate(model):` for them in the project's own code"
             )
         window, batches = windows[0], self._loop.passes.last_step
-        place, count = _place(window, window.line), window.position + 1
+        place, count = _place(window.file, window.line), window.position + 1
         if len(windows) > 1:
             return f"{place} is only one of a step's loops over micro-batches"
         if count != window.number or {count * each for each in window.backwards} != {backwards}:
             return f"a step's {backwards} backward passes do not fit the {window.number} micro-batches of {place}"
         if batches is not None and len(batches) != count:
             return f"the {count} micro-batches of {place} are not as many batches of the loader"
-        if batches is None and window.chooses_data:
-            return f"the index in {place} also goes into the loss, and may choose the data"
         return ""
 
-    def _why_no_longer(self, window: Window) -> str:
+    def _read(self, window: Window, whole: int) -> str:
+        """Check a loop's source against the list of `divisible`; return the statement that is not on it, if any."""
+        verdict = judge(window.file, window.key, whole, {site.key for site in SITES.values() if site.follows})
+        if verdict is None:  # in a confirmed loop, this is a step for the last batches, after the loop
+            return "" if window.whole else f"{_place(window.file, window.line)} is in no loop that --auto can follow"
+        if (obstacle := verdict.obstacle) is not None:
+            return f"{_place(obstacle.file, obstacle.line)} {obstacle.reason}"
+        window.sums, self._any_part = verdict.sums, not verdict.scales_by_sum
+        return ""
+
+    def _why_no_longer(self, window: Window, backwards: int) -> str:
         """Return why a loop that was confirmed must make whole steps again; empty if it need not."""
-        loop = self._loop
-        if window.number != window.whole:
-            return f"the number of micro-batches in {_place(window, window.line)} changes while the script trains"
+        loop, self._steps = self._loop, self._steps + 1
+        if difference := self._difference(window, backwards):
+            return f"a step of {_place(window.file, window.line)} has had {difference}"
+        if self._steps == self._read_at:
+            self._read_at *= READ_FACTOR
+            if reason := self._read(window, window.whole):
+                return reason
         is_due = loop.steps.made == TRIES and not loop.passes.sizes and not auto_options().batches
         if is_due and not any(site.follows for site in SITES.values()):
             return "the nodes share neither the script's data nor its count of steps"
         return ""
 
+    def _difference(self, window: Window, backwards: int) -> str:
+        """Return how the last step differs from the one that has confirmed the loop; empty if it does not."""
+        each, batches = self._backwards_each, self._loop.passes.last_step
+        if other := window.backwards - {each}:
+            return f"a micro-batch with {min(other)} backward passes instead of {each}"
+        if window.unstepped or not window.part:  # the counts may include a step that `GradScaler` has skipped
+            return ""
+        count = window.position + window.has_trained
+        if backwards != count * each:
+            return f"{backwards} backward passes instead of {count * each}"
+        # A step that spans two epochs has only the batches of the second.
+        if batches is not None and len(batches) != count and not self._began_pass(len(batches)):
+            return f"{len(batches)} batches of the loader for {count} micro-batches"
+        return ""
+
+    def _began_pass(self, batches: int) -> bool:
+        this = self._loop.passes.current
+        return this is None or this.counted <= batches or self._loop.steps.no_op
+
     def _offer(self, window: Window) -> None:
+        self._backwards_each, self._steps, self._read_at = min(window.backwards), 0, READ_FACTOR
+        window.on_stall = functools.partial(
+            self._give_up, window, f"has not led to the optimizer in {MAX_UNSTEPPED} steps"
+        )
         self._window, self.is_watching, window.whole = window, True, window.position + 1
         self._counters = [site for site in SITES.values() if site.note_micro_batches(window.whole)]
         self.note_counters()
-        self._loop.division.offer(window.whole, any_part=True)
+        self._loop.division.offer(window.whole, any_part=self._any_part)
+
+    def _give_up(self, window: Window, reason: str) -> None:
+        """Leave a loop to the script's own tests. reason: what the loop does."""
+        if self._loop.division.whole:
+            self._loop.division.decline(f"{_place(window.file, window.line)} {reason}")
+        self._withdraw(window)
+        self._retire([window])
+        STEP.left_out = 0
 
     def _withdraw(self, window: Window) -> None:
         self._window, window.whole, window.part, window.next_part = None, 0, 0, 0
@@ -148,9 +208,11 @@ class Dividing:
         if part < window.whole and window.form is not Form.INNER_LOOP and this is not None and this.shape is not None:
             left = this.shape.length - this.counted
             part = left if 0 < left < part and not (this.closed and not this.pending) else part
+        while not self._any_part and window.whole % part:
+            part -= 1
         if division.next_step(part) < window.whole or window.next_part:
             window.next_part, STEP.to_leave_out = part, window.whole - part
 
 
-def _place(window: Window, line: int) -> str:
-    return f"{quoted(window.file, line)} ({os.path.basename(window.file)}:{line})"
+def _place(file: str, line: int) -> str:
+    return f"{quoted(file, line)} ({os.path.basename(file)}:{line})"

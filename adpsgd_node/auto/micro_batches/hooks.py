@@ -49,9 +49,9 @@ def _micro_batches(window: Window, iterable: Iterable[Any]) -> Iterator[Any]:
 def accelerator(key: str, given: Any) -> Any:
     """Make an `Accelerator` step after the last micro-batch of a divided step, and return the accelerator."""
     if (window := _window(key)) is not None and hasattr(given, "gradient_state"):
-        window.number = given.gradient_accumulation_steps
+        window.number, window.is_counted = given.gradient_accumulation_steps, True
         if given.distributed_type in ("DEEPSPEED", "MEGATRON_LM"):
-            window.obstacle = window.line, "leaves it to DeepSpeed or Megatron to count the micro-batches"
+            window.obstacle = "leaves it to DeepSpeed or Megatron to count the micro-batches"
         if window.is_divided:
             given.step += window.position + window.gap - given.step % window.whole
     return given
@@ -74,7 +74,7 @@ def index(use: tuple[str, int, str, bool], value: Any, operand: Any, wanted: Any
     if not (type(operand) is int and _is_whole(modulus) and (wanted is None or _is_whole(wanted))):
         return operand
     if is_gate:
-        window.number = modulus or wanted
+        window.number, window.is_counted = modulus or wanted, True
     counter = window.indices[name]
     if type(value) is int:
         counter.began_at, counter.value = window.left_out if value < counter.value else counter.began_at, value
@@ -82,19 +82,24 @@ def index(use: tuple[str, int, str, bool], value: Any, operand: Any, wanted: Any
     return window.shown(number, counter, operand, int(modulus), wanted, is_gate=is_gate)
 
 
-def weighted(key: str, amount: Any, also_whole: bool, follows_backward: bool) -> Any:
+def weighted(key: str, amount: Any, number: int, follows_backward: bool) -> Any:
     """Return what the script adds to a sum over micro-batches in place of `amount`.
 
-    also_whole: whether a whole number gets the weight, too.
+    number: identifies the sum in `Window.sums`.
     follows_backward: whether a micro-batch that trains has had its backward pass by this line.
     """
     window = _window(key)
-    if window is None or window.weight == 1 or (follows_backward and not window.has_trained):
+    if (
+        window is None
+        or window.weight == 1
+        or number not in window.sums
+        or (follows_backward and not window.has_trained)
+    ):
         return amount
     kind = str(amount.dtype) if hasattr(amount, "dtype") else type(amount).__name__
     if "float" in kind:
         return amount * window.weight
-    if "int" not in kind or not also_whole:
+    if not (window.sums[number] and ("int" in kind or "bool" in kind)):
         return amount
     # Rounded so that equal amounts add up to exactly those of a whole step.
     total, position = amount * window.whole, window.position

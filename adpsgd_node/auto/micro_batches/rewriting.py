@@ -54,19 +54,14 @@ class MicroBatchRewriter(ast.NodeTransformer):
     def _add(self, candidate: Candidate, uses: Uses) -> None:
         region: Any = candidate.region
         key = key_of(self._path, region)
-        window = WINDOWS[key] = Window(
-            form=candidate.form,
-            file=self._path,
-            line=candidate.mark.lineno,
-            obstacle=uses.obstacle,
-            chooses_data=uses.chooses_data,
-        )
+        window = WINDOWS[key] = Window(key=key, form=candidate.form, file=self._path, line=candidate.mark.lineno)
         if candidate.form is Form.INNER_LOOP:
             self._wrap(region.iter, "over", [key], [candidate.number])
         else:
             at = int(isinstance(region, Function) and ast.get_docstring(region, clean=False) is not None)
             region.body.insert(at, located(ast.Expr(_call("begin", key)), region.body[at]))
-        if uses.obstacle is not None:
+        if not uses.has_plain_gate:
+            window.obstacle = "does not simply count the micro-batches"
             return
         if candidate.form is Form.ACCELERATE:
             self._wrap(candidate.mark.func.value, "accelerator", [key], [])
@@ -81,8 +76,8 @@ class MicroBatchRewriter(ast.NodeTransformer):
                 ast.copy_location(node, use.operand)
             before = [(key, number, use.index, use.is_gate), value]
             self._wrap(use.modulo or use.operand, "remainder" if use.modulo else "index", before, [use.wanted])
-        for amount, also_whole in uses.sums:
-            self._wrap(amount, "weighted", [key], [also_whole, uses.follows_backward(amount)])
+        for number, amount in enumerate(uses.amounts):
+            self._wrap(amount, "weighted", [key], [number, uses.follows_backward(amount)])
 
     def _wrap(self, node: ast.AST, hook: str, before: list[Any], after: list[Any]) -> None:
         self._wrappers.setdefault(node, (hook, before, copy.deepcopy(after)))

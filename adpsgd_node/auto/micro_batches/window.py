@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from adpsgd_node.source.accumulation import Form
+
+MAX_UNSTEPPED = 8
+"""Divided steps in a row that may end without an optimizer's step, as when `GradScaler` lowers its scale."""
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
@@ -26,12 +30,14 @@ class Index:
 class Window:
     """A loop or function that may run once for each micro-batch. Until `next_part` is set, it only counts."""
 
+    key: str
     form: Form
     file: str
     line: int
-    obstacle: tuple[int, str] | None
-    chooses_data: bool
-    """For `obstacle` and `chooses_data`, see `Uses`."""
+    obstacle: str = ""
+    """What the script does in that line, if this alone keeps the steps whole."""
+    sums: dict[int, bool] = field(default_factory=dict)
+    """See `Verdict.sums`."""
     indices: dict[str, Index] = field(default_factory=dict)
     number: object = None
     """The script's number of micro-batches in a step, as last seen."""
@@ -54,6 +60,12 @@ class Window:
     """Whether gradients were off when the present micro-batch began, as the same code also evaluates."""
     is_retired: bool = False
     """Whether the steps of this loop stay whole for good."""
+    is_counted: bool = False
+    """Whether the script has counted the present micro-batch toward its step, and not skipped it before its gate."""
+    unstepped: int = 0
+    """The divided steps in a row that have reached no optimizer."""
+    on_stall: Callable[[], None] | None = None
+    """Called when there are `MAX_UNSTEPPED` of these."""
     has_stepped: bool = True
     _began_at: int = 0
     """The value of `STEP.backwards` when the present micro-batch began."""
@@ -62,6 +74,11 @@ class Window:
     def has_trained(self) -> bool:
         """Whether the present micro-batch has had a backward pass."""
         return STEP.backwards > self._began_at
+
+    @property
+    def _counts(self) -> bool:
+        """Whether the present micro-batch is one of its step. A replayed CUDA graph trains without `backward`."""
+        return self.has_trained or (self.is_counted and self.whole > 0)
 
     @property
     def is_divided(self) -> bool:
@@ -74,21 +91,24 @@ class Window:
 
     def begin(self, *, position: int | None = None) -> None:
         """Note that a micro-batch begins. position: its place in an inner loop; None in other loops."""
-        was_divided = self.part > 0
+        was_divided, is_inner = self.part > 0, position is not None
         if not self.has_stepped:
             self.end()
         if position is None:
             # A batch that the script skips does not count. And a step that `GradScaler` skips reaches no optimizer.
-            position = 0 if self.has_stepped else self.position + self.has_trained
+            position = 0 if self.has_stepped else self.position + self._counts
             begins_step = self.has_stepped or 0 < self.part <= position
         else:
             begins_step = not position
         if begins_step:
+            self.unstepped = self.unstepped + 1 if was_divided and not self.has_stepped else 0
+            if self.unstepped == MAX_UNSTEPPED and self.on_stall is not None:
+                self.on_stall()
             position, self.part, self.has_stepped = 0, self.next_part, False
             self.left_out += self.gap
             self.backwards.clear()
             STEP.left_out += self.part and self.whole - self.part
-        self.position, self._began_at = position, STEP.backwards
+        self.position, self._began_at, self.is_counted = position, STEP.backwards, is_inner
         self.gap = self.whole - self.part if position == self.part - 1 else 0
         STEP.windows[self] = None
         if self.part or was_divided:
@@ -96,7 +116,7 @@ class Window:
 
     def end(self) -> None:
         """Note the backward passes of the present micro-batch."""
-        if self.has_trained:
+        if self._counts:
             self.backwards.add(STEP.backwards - self._began_at)
 
     def shown(self, use: int, index: Index, operand: int, modulus: int, wanted: int | None, *, is_gate: bool) -> int:

@@ -54,8 +54,9 @@ MEANS = {
                 total += learn(batch, n)
             optimizer.step()
             return total
+        batches = itertools.count()
         for step in range(40):
-            note(one_step(itertools.count()))
+            note(one_step(batches))
         """,
     "modulo": """
         for epoch in range(2):
@@ -182,9 +183,9 @@ MEANS = {
 }
 
 
-def assert_weights(script: AccumulatingScript, total: float) -> None:
+def assert_weights(script: AccumulatingScript, total: float, parts: tuple[int, ...] = PARTS) -> None:
     assert not script.said
-    assert [len(step) for step in script.steps[:13]] == [8, *PARTS, *PARTS]
+    assert [len(step) for step in script.steps[:13]] == [8, *parts, *parts]
     for step in script.steps:
         assert step == pytest.approx([total / len(step)] * len(step))
 
@@ -210,9 +211,10 @@ def test_a_summed_loss_has_the_gradient_and_the_count_of_tokens_of_a_whole_step(
             optimizer.step()
             note((tokens, seen))
         """)
-    assert_weights(accumulating, 8)
+    divisors = (2, 2, 1, 1, 8, 4)  # with other parts, the weighted count would be rounded
+    assert_weights(accumulating, 8, divisors)
     assert {tokens for tokens, _ in accumulating.counted.noted} == {40}
-    assert variables["seen"] >= accumulating.counted.noted[12][1] == 5 * (8 + 2 * sum(PARTS))
+    assert variables["seen"] >= accumulating.counted.noted[12][1] == 5 * (8 + 2 * sum(divisors))
 
 
 def test_a_loop_that_steps_at_index_0_keeps_its_periods_in_each_epoch(accumulating) -> None:
@@ -286,17 +288,17 @@ def inner(*lines: str, before: str = "pass", after: str = "pass") -> str:
 
 
 OBSTACLES = {
-    "depends on the position": inner("loss_of(rows[micro]).backward()", before="rows = [0] * 8"),
-    "uses the number": inner("loss_of(next(rows)).backward()", before="rows = iter(bytes(n))"),
-    "another loss": inner("loss = loss_of()", "if micro == 0: loss = loss + 1", "loss.backward()"),
-    "carries a value": inner("loss_of(offset).backward()", "offset += 16", before="offset = 0"),
+    "the step has prepared": inner("loss_of(rows[micro]).backward()", before="rows = [0] * 8"),
+    "`loss_of(next(rows)).backward()`": inner("loss_of(next(rows)).backward()", before="rows = iter(bytes(n))"),
+    "`if micro == 0: loss = loss + 1`": inner("loss = loss_of()", "if micro == 0: loss = loss + 1", "loss.backward()"),
+    "`loss_of(offset).backward()`": inner("loss_of(offset).backward()", "offset += 16", before="offset = 0"),
     "changes a setting": inner("loss_of().backward()", "optimizer.param_groups[0]['lr'] *= 0.999"),
-    "scales the gradient": inner(
+    "/= len(sizes)` (train.py:7) makes the gradient": inner(
         "loss_of().backward()", "sizes.append(4)", before="sizes = []", after="script.model.bias.grad /= len(sizes)"
     ),
     "9 backward passes do not fit": inner("loss_of().backward()", after="script.model.bias.sum().backward()"),
     "has found no": inner("loss_of().backward()").replace("range(n)", "[0] * n"),
-    "may choose the data": """
+    "makes the loss depend on the position": """
         for i in range(480):
             loss_of(range(480)[i]).backward()
             if i % n == n - 1: optimizer.step()
@@ -306,7 +308,7 @@ OBSTACLES = {
             for _ in range(n): loss_of(batch).backward()
             optimizer.step()
         """,
-    "`for j in range(n):`": """
+    "`loss_of(cached, cached[j]).backward()`": """
         cached = []
         for i, batch in enumerate(loader):
             cached.append(batch)
