@@ -323,6 +323,8 @@ class ScriptWatch:
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
         self._follow_counters(loop, zipped[0].reading if zipped else [])
+        if loop.passes.current is not None:
+            loop.driver.before_first_batch(loop.passes.current, at_join=True)
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""

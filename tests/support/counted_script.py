@@ -65,7 +65,7 @@ class CountedScript:
         reading: list = []
 
         def collate(batch: list) -> Any:
-            if not loop.passes.trained:  # the first place is this function
+            if not loop.steps.tried:  # the first place is this function
                 reading[:] = place_of_reading()[1:]
             return torch.tensor(batch)
 
