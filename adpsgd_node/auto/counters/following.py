@@ -290,7 +290,8 @@ class CounterDriver(EpochDriver):
         may_wait = expected and not loop.steps.made and self._unproven < PROBATION
         if self._has_left_epochs:  # a pass has room for only as many no-op steps as the run is ahead in its epoch
             return may_wait and self._position < loop.counter_step().done
-        return may_wait and (loop.has_donor or loop.run().progress > 0)
+        has_resumed_here = loop.restored.is_at_save and loop.restored.by_script
+        return may_wait and not has_resumed_here and (loop.has_donor or loop.run().progress > 0)
 
     def _choose(self, stack: Stack, sites: list[Site]) -> None:
         """Choose a main counter among the sites that grow with the optimizer, and the counters that move with it."""

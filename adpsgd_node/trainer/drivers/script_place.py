@@ -54,6 +54,8 @@ class ScriptPlace:
             "extra": max(0, run.extra_samples),
             "epochs": 0 if passes.current is None else passes.epoch + passes.current.closed,
         }
+        if 0 < (passes.epoch + 1) * passes.epoch_samples <= place["samples"] - place["extra"]:
+            place["epochs"] = passes.epoch + 1  # the script saves after the epoch's last step, but within the pass
         if first is not None and first.value >= passes.first_epoch:
             place["loop_start"] = first.value - passes.first_epoch
         if first is not None and first.left:
