@@ -2,15 +2,15 @@
 
 This package makes the calls that a user would otherwise add to the script: `join`, `node.loader` and `finish`.
 `__main__` runs the script, and `libraries` patches each library only once the script has imported it (`after_import`).
-What happens next depends on how the script trains:
+A patch that fails is noted in `lost_features`. What happens next depends on how the script trains:
 
 - A plain loop, also one of Accelerate, joins at its first backward pass (`plain_loop`), which also shows its loss
-  (`backward_loss`). `loaders` and `endless_loader` show which loader the batch came from.
+  (`backward_loss`, `summed_loss`). `loaders` and `endless_loader` show which loader the batch came from.
 - A Trainer of Transformers or Lightning gets a callback (`transformers_callback`, `lightning_callback`). These extend
   the callbacks of `integrations`, and join through `trainer_join`.
 
 In both cases, `choice` finds the model from the parameters of the script's optimizers, and `saved_models` watches the
-files that the script writes.
+files that the script writes, and whether they have the `agreed_weights`.
 
 In a plain loop, `counters` makes the script's own step counter follow the run. If the batches come from no DataLoader,
 the script joins at its first step (`without_loader`), and `batches` shares a reader that `--batches` names. Both

@@ -8,5 +8,6 @@ handle the differences, so that their callers need not:
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
 - `patches` lists each function that adpsgd-node replaces in a script's process.
+- `library_names` checks that a library has the internal names that adpsgd-node uses.
 - `given_seeds` finds a script's generators without a seed.
 """
