@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_node.checkpoint.experiment_file import ExperimentRecord, read_experiment, write_experiment
+from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE, ExperimentRecord, read_experiment, write_experiment
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, EARLIER
 from adpsgd_node.core.joining.project_code import MAX_FILES, CodeDifference, ProjectCode
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -29,6 +29,7 @@ from adpsgd_node.wire.trainer import Attach
 
 MAX_NAMED = 10
 """Most files and options that a message names."""
+_SETTINGS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin")
 _RESUMING = re.compile(
     r"(?i).*(resum|restor|continu|checkpoint|ckpt|load(?!er)|init.from|start.(epoch|step|iter)).*|-r"
 )
@@ -97,6 +98,7 @@ class Experiment:
         )
         if (before := self._read()) is not None:
             changes = _between(before, record.program, record.code)
+            changes = replace(changes, files=(*changes.files, *self._added_or_removed(before, record)))
             if resumes:
                 changes = replace(
                     changes, command=tuple(name for name in changes.command if not _RESUMING.fullmatch(name))
@@ -121,9 +123,32 @@ class Experiment:
 
     def _unwritten(self, paths: Mapping[str, str]) -> dict[str, str]:
         """Leave out the files that the script has written in any start, such as a history that it reads to go on."""
-        checkpoints = self._config.checkpoint.checkpoints or self._config.folder / CHECKPOINTS
-        written = written_files(checkpoints / SCRIPT_FOLDER)
+        written = self._written()
         return {name: path for name, path in paths.items() if os.path.realpath(path) not in written}
+
+    def _written(self) -> set[str]:
+        checkpoints = self._config.checkpoint.checkpoints or self._config.folder / CHECKPOINTS
+        return written_files(checkpoints / SCRIPT_FOLDER)
+
+    def _added_or_removed(self, before: ExperimentRecord, record: ExperimentRecord) -> list[str]:
+        """Return the project's configuration files that only one of two starts has read, as the other lacked them.
+
+        A file among the script's outputs does not count: native code may have written it, as it writes a tokenizer.
+        """
+        added = {name: path for name, path in record.paths.items() if name not in before.paths}
+        found = {
+            name: path for name, path in before.paths.items() if not (name in record.paths or os.path.exists(path))
+        }
+        with contextlib.suppress(OSError):
+            joined_at = os.path.getmtime(self._config.folder / EXPERIMENT_FILE)
+            found |= {name: path for name, path in added.items() if os.path.getctime(path) >= joined_at}
+        outputs = {os.path.join(os.path.dirname(path), "") for path in self._written()} - {_working_folder()}
+        return [
+            name
+            for name, path in self._unwritten(found).items()
+            if path.endswith(_SETTINGS) and not os.path.isabs(path)
+            if os.path.join(os.path.dirname(os.path.realpath(path)), "") not in outputs
+        ]
 
     def _read(self) -> ExperimentRecord | None:
         try:

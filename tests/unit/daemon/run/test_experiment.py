@@ -31,10 +31,10 @@ def config(**given: object) -> NodeConfig:
     return compose(NodeConfig, None, {"name": "a", "output": OUTPUT, **given}, {})
 
 
-def join(command=COMMAND, *, trained: int = 100) -> tuple[int, list[str]]:
+def join(command=COMMAND, *, trained: int = 100, files=FILES) -> tuple[int, list[str]]:
     """Join with a script that sets no seed; return the number of edits, and the warnings."""
-    code = ProjectCode(script="train.py", files=source_digests(((name, Path(name)) for name in FILES), 3))
-    paths = tuple(os.fsencode(os.path.abspath(name)) for name in FILES)
+    code = ProjectCode(script="train.py", files=source_digests(((name, Path(name)) for name in files), 9))
+    paths = tuple(os.fsencode(os.path.abspath(name)) for name in sorted(files))
     attach = Attach(pid=1, tensors=(), code=encode_imported(code), code_paths=paths, unseeded=("random",))
     experiment = Experiment(config())
     experiment._log = log = Mock()
@@ -62,6 +62,15 @@ def test_an_edit_is_named_once_without_values_also_after_the_project_was_moved(t
     assert (edits, f"({name}, --fold)" in warning, "--fresh" in warning) == (1, True, True)
     assert "secret" not in warning + (OUTPUT / EXPERIMENT_FILE).read_text()
     assert join(command) == (1, [])
+
+
+def test_a_configuration_file_that_is_added_or_removed_is_an_edit() -> None:
+    Path("local.json").write_text("{}")
+    edits, (warning,) = join(files=(*FILES, "local.json"))
+    assert (edits, "(local.json)" in warning) == (1, True)
+    Path("local.json").unlink()
+    assert join()[0] == 2
+    assert join(files=FILES[1:]) == (2, []), "a file that is there, but is not read again, may be in a cache"
 
 
 def test_another_script_is_another_command_unless_it_was_only_renamed() -> None:
