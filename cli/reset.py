@@ -104,7 +104,7 @@ def reset_folders(folders: Sequence[RunFolder]) -> Iterator[tuple[RunFolder, Pat
     generation = 1 + max(folder.record.state.generation for folder in folders)
     for folder in folders:
         try:
-            yield folder, reset_run(folder, generation)
+            yield folder, reset_run(folder, generation, lambda text: print(f"Warning: {text}", file=sys.stderr))
         except OSError as error:
             raise AdpsgdError(
                 f"cannot move the run's files in {folder.path} aside ({error.strerror or error}): make the folder "

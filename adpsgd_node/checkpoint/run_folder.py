@@ -16,7 +16,7 @@ from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.resume.files.aside_file import put_all_back
+from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.system.file_sync import sync_folder
 
@@ -86,8 +86,10 @@ def find_folders(top: Path, on_error: Callable[[CheckpointError], None]) -> Iter
         level = below
 
 
-def reset_run(folder: RunFolder, generation: int) -> Path | None:
+def reset_run(folder: RunFolder, generation: int, warn: Callable[[str], None]) -> Path | None:
     """Move a run's files aside, so that the run starts over with this generation. Returns their new folder, if any.
+
+    warn: is called for each file of a killed script that cannot simply be put back.
 
     Raises `CheckpointError` if a running node uses the folder, or `OSError`.
     """
@@ -97,7 +99,8 @@ def reset_run(folder: RunFolder, generation: int) -> Path | None:
     if lock is None:
         raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
     with contextlib.closing(lock):
-        put_all_back(checkpoints / SCRIPT_FOLDER)  # a file for which that fails is moved along with this folder
+        for problem in put_all_back(checkpoints / SCRIPT_FOLDER):
+            warn(problem)
         aside = move_aside(folder.path, checkpoints)
         old, state = folder.record, RunState(generation=generation)
         write_run(

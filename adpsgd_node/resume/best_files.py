@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import filecmp
 import os
-import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
-from adpsgd_node.resume.files.kept_files import BESIDE, is_cut_off, is_model, name_beside
+from adpsgd_node.resume.files import journal
+from adpsgd_node.resume.files.kept_files import is_cut_off, is_model
 from adpsgd_node.resume.snapshot import Snapshot, Value
 from adpsgd_node.source.loop_data import Role
 
@@ -45,9 +45,36 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
     new.stamps = {path: stamps.get(path, []) for path in (*paths_of(new), *list(stamps)[-MAX_STAMPS:])}
 
 
-def changed_since(snapshot: Snapshot, written: list[str]) -> list[str]:
-    """Return the files that were changed after a snapshot. written: all files of the script, in their order."""
-    return [*(path for path, stamp in snapshot.stamps.items() if _stamp(path) != stamp), *written[snapshot.files :]]
+class ReplayedBest:
+    """Finds the files that a replay has created along with its own best scores, which need them if they stay."""
+
+    def __init__(self) -> None:
+        self._scores: dict[str, str] | None = None
+        self._files: dict[str, set[str]] = {}
+
+    @property
+    def paths(self) -> set[str]:
+        return set[str]().union(*self._files.values())
+
+    def note(self, created: set[str], capture: Callable[[], list[Value]]) -> None:
+        """Note the new files that the script has written since the last call. capture: returns its variables."""
+        if created or self._scores is None:
+            before, self._scores = self._scores or {}, scores_of(capture())
+            self._files |= {name: created for name, score in self._scores.items() if before.get(name) != score}
+
+
+def changed_since(snapshot: Snapshot, written: list[str], at_start: Mapping[str, list[int]]) -> list[str]:
+    """Return the files that were changed between a snapshot and this start.
+
+    written: all files of the script, in their order. at_start: the earlier stamps of those that this start has changed.
+    """
+    changed = (path for path, stamp in snapshot.stamps.items() if at_start.get(path, _stamp(path)) != stamp)
+    return [*changed, *written[snapshot.files :]]
+
+
+def renew_stamps(snapshot: Snapshot, *, except_for: Collection[str]) -> None:
+    """Take the stamps of the files that were put back, as some shares cannot give a file its earlier time."""
+    snapshot.stamps |= {path: _stamp(path) for path in snapshot.stamps if path not in except_for}
 
 
 def missing_file(snapshot: Snapshot, created: Collection[str]) -> str:
@@ -64,9 +91,9 @@ def keep_beside(snapshot: Snapshot, created: Collection[str]) -> list[str]:
     copies = []
     for path in _left_of(paths_of(snapshot), created):
         new = Path(next((one for one in sorted(created) if Path(one).name == Path(path).name), path))
-        earlier = (str(one) for one in new.parent.glob(f"*.{BESIDE}*") if one.name.startswith(new.stem))
+        earlier = (str(one) for one in new.parent.glob(f"*.{journal.BESIDE}*") if one.name.startswith(new.stem))
         same = next((one for one in earlier if filecmp.cmp(one, path)), None)
-        copies.append(same or shutil.copy2(path, name_beside(str(new))))
+        copies.append(same or journal.keep_beside(path, str(new)))
     return copies
 
 

@@ -29,7 +29,8 @@ import torch
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume import best_files
 from adpsgd_node.resume.files.aside_file import Change
-from adpsgd_node.resume.files.file_watch import WATCHED, patch
+from adpsgd_node.resume.files.file_watch import WATCHED, files_at_join, patch
+from adpsgd_node.resume.files.journal import BESIDE, KEPT_FOLDER
 from adpsgd_node.resume.files.kept_files import KeptFiles, is_model
 from adpsgd_node.resume.snapshot import (
     MAX_DATA_BYTES,
@@ -46,8 +47,8 @@ from adpsgd_node.source.loop_data import LoopData, Role, Variable
 BUDGET, URGENT_BUDGET = (0.5, 0.005), (10.0, 0.05)
 """Seconds that snapshots may take, and the part of the script's time beyond these; the second once the script has
 overwritten a file. A snapshot for a checkpoint is always taken."""
-MAX_WARNINGS = 5
-"""Most warnings about single files."""
+MAX_WARNINGS = 20
+"""Most warnings about single files. A last one says where to find the others."""
 
 EDITED = "the experiment was edited"
 
@@ -109,6 +110,7 @@ class ScriptMemory:
         """`_is_outside`: whether the script has left its loop since its last step."""
         self._unsure: Snapshot | None = None
         """The restored snapshot, if a file of a score is newer than that score."""
+        self._replayed_best = best_files.ReplayedBest()
         self._warned: set[str] = set()
         self._undo = contextlib.ExitStack()
         self._files = self._watch_files(host.folder) if host.folder else None
@@ -117,12 +119,9 @@ class ScriptMemory:
 
     def _watch_files(self, folder: Path) -> KeptFiles:
         self._undo.enter_context(patch(os, torch.serialization, safetensors.torch))
-        earlier = files = WATCHED.files
-        if files is None or files.has_joined or files.folder != folder:
-            files = WATCHED.files = KeptFiles(folder)
-        if earlier is None:
+        if WATCHED.files is None:
             self._undo.callback(setattr, WATCHED, "files", None)
-        files.joined(leads=self._host.leads)
+        files = files_at_join(folder, leads=self._host.leads)
         files.before_access, files.on_change = self._before_file_access, self._on_change
         atexit.register(self._at_exit)
         return files
@@ -237,7 +236,7 @@ class ScriptMemory:
                 self._report_problems()
 
     def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
-        snapshot = self._awaited
+        snapshot, recent = self._awaited, self._note_replayed_files(files)
         if snapshot is not None and snapshot.edits != self._host.edits and trains and not point.progress:
             files.accept()  # nothing is left of the earlier experiment's training
             self._last.values, self._awaited = snapshot.values, None
@@ -248,10 +247,21 @@ class ScriptMemory:
         elif trains or self._is_outside:
             files.put_back()
         else:
-            files.put_models_back()
-        if skips:
-            files.guard_appends()
+            files.put_models_back(recent)
+        files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
+
+    def _repeats_own_epochs(self, files: KeptFiles) -> bool:
+        """Return whether the script is in the first stage. Without a record, any skipped epoch may be its own."""
+        return self._awaited is not None or (files.record.began_late and not self._last.writer)
+
+    def _note_replayed_files(self, files: KeptFiles) -> set[str]:
+        """Find the files of the replay's own best score, and return all that it has changed since the last call."""
+        recent = files.take_recent()
+        if self._variables is not None and self._repeats_own_epochs(files):
+            with self._reading_script():
+                self._replayed_best.note(recent & files.created, self._variables.capture)
+        return recent
 
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
         if trains and (point.has_resumed or not snapshot.values or snapshot.edits != self._host.edits):
@@ -277,7 +287,7 @@ class ScriptMemory:
         """Note that the script leaves a trained epoch. The code before its next pass still runs, and may write."""
         self._has_stepped, self._patience = True, {}
         if self._files is not None and self._is_catching_up:
-            self._files.guard_appends()
+            self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def counter_moved(self) -> None:
         """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
@@ -301,12 +311,15 @@ class ScriptMemory:
 
     def _restore(self, files: KeptFiles, snapshot: Snapshot, point: Point) -> None:
         """Give the script its files and its data back."""
+        self._note_replayed_files(files)
         variables, self._awaited, self._last, self._patience = self._variables, None, snapshot, {}
         files.put_back()
         if variables is None:
+            files.end_replay(protect=files.protected)
             return
         written = [path for path in files.record.in_training if path in files.protected]
-        newer = best_files.changed_since(snapshot, written)
+        newer = best_files.changed_since(snapshot, written, files.journal.at_start)
+        best_files.renew_stamps(snapshot, except_for={*newer, *files.created})
         best, why = best_files.paths_of(snapshot), self._why_no_best(files, snapshot)
         present = {one.name: one for one in variables.capture() if point.has_resumed and not one.is_blank}
         # What the script has restored from a checkpoint of its own may be newer than the snapshot.
@@ -321,14 +334,12 @@ class ScriptMemory:
         if why or not is_whole:
             if why and not knows_best:
                 self.warn_of_best(snapshot, why)
-            files.release(except_for=[*newer, *best])
+            # The replay's score stays, and needs its files, but not a checkpoint that the user had deleted.
+            files.end_replay(keep=self._replayed_best.paths - files.earlier.difference(best), protect=[*newer, *best])
             self._last = replace(snapshot, values=variables.capture())
             return
-        # The script has forgotten the models that its repetition has saved under new names, and would not remove them.
-        folders = {os.path.dirname(path) for path in snapshot.stamps if snapshot.values and is_model(path)}
-        files.remove([one for one in files.created - {*newer} if os.path.dirname(one) in folders and is_model(one)])
         files.removed.update(newer)
-        files.release(except_for=newer)
+        files.end_replay(protect=newer)
         files.changed = dict.fromkeys(newer)
         self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
 
@@ -348,7 +359,7 @@ class ScriptMemory:
 
     def _end_catching_up(self, files: KeptFiles) -> None:
         """Put the files back, and stop protecting them: the script has caught up."""
-        files.release()
+        files.release(keep=files.created if self._variables is None else self._replayed_best.paths)
         self._is_catching_up, unsure, self._unsure = False, self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables
@@ -395,6 +406,7 @@ class ScriptMemory:
             return
         self._is_outside = True
         files.put_back()
+        files.set_stage(repeats=False, skips=False)
         if self._has_finished and (snapshot := self._awaited) is not None and (is_last or snapshot.epoch < 0):
             self._restore(files, snapshot, self._host.point())
         if self._has_finished and self._awaited is None:
@@ -406,7 +418,7 @@ class ScriptMemory:
         if (files := self._files) is None:
             return
         if self._is_catching_up and not finished and self._host.is_leaving():
-            files.put_back()
+            files.end_replay(protect=files.protected)
         elif self._is_catching_up and finished and self._variables is not None and (self._awaited or self._last.writer):
             self._is_outside = False
             self._before_file_access()
@@ -458,6 +470,11 @@ class ScriptMemory:
             if problem not in self._warned and len(self._warned) < MAX_WARNINGS:
                 self._warned.add(problem)
                 self._host.warn(problem)
+                if len(self._warned) == MAX_WARNINGS:
+                    self._host.warn(
+                        f"no further files are named. Each version that the node keeps has `{BESIDE}` in its name, or "
+                        f"is in {self._files.folder.with_name(KEPT_FOLDER)}"
+                    )
 
     def _warn(self, message: str) -> None:
         if self._host.leads:

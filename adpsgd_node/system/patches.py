@@ -58,7 +58,9 @@ class Patch(enum.Enum):
     FILES = (
         Scope.ALL,
         "`torch.save`, `serialize_file` of safetensors, `open`, and `rename`, `replace`, `remove`, `unlink`, `link`, "
-        "`symlink` and `mkdir` of os",
+        "`symlink`, `mkdir`, `rmdir`, `truncate` and `utime` of os; `shutil.rmtree`; `open` under the names `io_open` "
+        "of IPython, `bltn_open` of tarfile and `_builtin_open` of bz2; after a restart, `write`, `truncate`, "
+        "`fileno` and `close` of open files",
         "keep the script's files through a restart, and note the last save",
     )
     NO_OP_STEP = (

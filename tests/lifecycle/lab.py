@@ -139,7 +139,7 @@ class Lab:
         generation = 1 + max((folder.record.state.generation for folder in folders), default=0)
         for folder in folders:
             held = self._ledger.folders[folder.path.name]
-            aside = reset_run(folder, generation)
+            aside = reset_run(folder, generation, lambda text: self._find("file in doubt", text))
             if held.model is not None and (aside is None or not (aside / held.model.path.name).exists()):
                 self._find("model lost", f"{folder.path.name}: reset has not kept {held.model}")
         self._ledger.folders.clear()

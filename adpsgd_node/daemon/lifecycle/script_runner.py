@@ -41,7 +41,8 @@ from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
 from adpsgd_node.errors import AdpsgdError, ConfigError, RunFinishedError
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.resume.files.aside_file import ASIDE_FOLDER, put_all_back
+from adpsgd_node.resume.files.aside_file import ASIDE_FOLDER
+from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics

@@ -17,16 +17,22 @@ import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from itertools import filterfalse
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
 
-from adpsgd_node.resume.files.aside_file import Change, put_all_back
+from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
+from adpsgd_node.resume.files.open_files import OpenFile
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.system.source_files import is_installed
 
 _OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.")
 
+_OWN_OPENS = {"IPython.core.interactiveshell": "io_open", "tarfile": "bltn_open", "bz2": "_builtin_open"}
+"""Modules that have taken `open` at their import, and their names for it. IPython's is that of a notebook's cells."""
 _LOCK_FILE = "script.lock"
 _STREAMS = ("/dev/std", "/dev/fd/", "/proc/", "/sys/")
 """These paths are no files of the script, even if they lead to the file that its output goes to."""
@@ -60,9 +66,10 @@ class FileWatch:
     def save(self, save: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
         """Replace `torch.save(obj, f)` and safetensors' `serialize_file(tensors, filename)`."""
         target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
-        self._report(lambda: self._change(_real_path(target), Change.OVERWRITE))
         self._report(self._announce_save)
-        result = save(*given, **named)
+        with contextlib.ExitStack() as call:
+            self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
+            result = save(*given, **named)
         if self.saves is not None:
             self.saves.saved(given[0] if given else named, target)
         return result
@@ -74,48 +81,97 @@ class FileWatch:
             if files is not None and files.has_joined:
                 if files.protects:
                     self._report(files.before_access)
+                if files.withdrawn.files and _is_missing(file):
+                    self._report(lambda: files.before_read(_real_path(file)))
             elif self.listeners:
                 self._report(lambda: self._notify(_real_path(file), writes=False))
             return open_(file, mode, *given, **named)
-        change = Change.APPEND if "a" in mode else Change.MODIFY if "r" in mode else Change.OVERWRITE
-        # Before its training, a script may search for a free name in this way.
-        is_refused = "x" in mode and not (files and files.has_joined) and os.path.exists(_real_path(file))
-        path = not is_refused and self._report(lambda: self._change(_real_path(file), change))
         if "b" in mode and "a" not in mode:
             self._report(self._announce_save)
-        opened = open_(file, mode, *given, **named)
+        change = Change.APPEND if "a" in mode else Change.MODIFY if "r" in mode else Change.OVERWRITE
+        is_refused = "x" in mode and self._is_taken(_real_path(file))
+        with contextlib.ExitStack() as call:
+            path = None if is_refused else self._report(lambda: self._change(call, _real_path(file), change))
+            opened = open_(file, mode, *given, **named)
         if path and files is not None:
-            files.opened(path, opened)
+            files.opened(opened, OpenFile.of(path, opened, mode, by_library=_is_called_by_library()))
+        elif path is not None and files is not None and files.protects and not os.fstat(opened.fileno()).st_size:
+            files.opened_draft(os.path.realpath(f"/proc/self/fd/{opened.fileno()}"))
         if self.saves is not None and "w" in mode and "b" in mode:
             self.saves.opened(opened)
         return opened
 
     def rename(self, rename: Callable[..., None], /, src: Any, dst: Any, **folders: int | None) -> None:
         """Replace `os.replace` and `os.rename`."""
-        self._report(
-            lambda: self._move(_named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd")))
-        )
-        if self.saves is not None and not self._is_ours():
-            self.saves.renamed(src, dst)  # first, as `shutil.move` copies the file if this call fails
-        rename(src, dst, **folders)
+        if self._is_ours():
+            rename(src, dst, **folders)
+            return
+        source, target = _named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd"))
+        files = self.files
+        is_onto_folder = source != target and _is_folder(source) and _is_folder(target)
+        is_again = files and is_onto_folder and files.is_protected_folder(target)
+        if files and is_again and files.protected.issuperset(filterfalse(_is_folder, _paths_at(target))):
+            shutil.rmtree(target)  # the folder is in the way only because of the restart
+        with contextlib.ExitStack() as call:
+            self._report(lambda: self._move(call, source, target))
+            if self.saves is not None:
+                self.saves.renamed(src, dst)  # first, as `shutil.move` copies the file if this call fails
+            rename(src, dst, **folders)
+        if files is not None:
+            files.open_files.renamed(source, target)
 
     def remove(self, remove: Callable[..., None], /, path: Any, *, dir_fd: int | None = None) -> None:
         """Replace `os.remove` and `os.unlink`."""
-        found = self._report(lambda: self._change(_named_path(path, dir_fd), Change.UNLINK, writes=False))
-        if not (self.files and found in self.files.removed) or os.path.lexists(found):
-            remove(path, dir_fd=dir_fd)
+        with contextlib.ExitStack() as call:
+            found = self._report(lambda: self._change(call, _named_path(path, dir_fd), Change.UNLINK, writes=False))
+            if not (found and self.files and self.files.is_gone_by_restart(found)):
+                remove(path, dir_fd=dir_fd)
 
     def link(self, link: Callable[..., None], /, src: Any, dst: Any, *given: Any, **named: Any) -> None:
         """Replace `os.symlink` and `os.link`, by which a script may mark its best checkpoint."""
-        folder = named.get("dir_fd", named.get("dst_dir_fd"))
-        self._report(lambda: self._change(_named_path(dst, folder), Change.OVERWRITE))
-        link(src, dst, *given, **named)
+        path = _named_path(dst, named.get("dir_fd", named.get("dst_dir_fd")))
+        with contextlib.ExitStack() as call:
+            if not self._is_taken(path):
+                self._report(lambda: self._change(call, path, Change.OVERWRITE))
+            link(src, dst, *given, **named)
+
+    def truncate(self, truncate: Callable[..., None], /, path: Any, length: int) -> None:
+        """Replace `os.truncate`."""
+        with contextlib.ExitStack() as call:
+            self._report(lambda: self._change(call, _real_path(path), Change.MODIFY))
+            truncate(path, length)
+
+    def utime(self, utime: Callable[..., None], /, path: Any, *given: Any, **named: Any) -> None:
+        """Replace `os.utime`, as a copy that `shutil` gives another time would no longer match its seal."""
+        with contextlib.ExitStack() as call:
+            if (files := self.files) is not None and files.protects and not self._is_ours():
+                found = _named_path(path, named.get("dir_fd"))
+                if (found := _real_path(found) if named.get("follow_symlinks", True) else found) in files.journal.paths:
+                    call.enter_context(files.journal.changing(found, Change.APPEND))
+            utime(path, *given, **named)
 
     def mkdir(self, mkdir: Callable[..., None], /, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
-        """Replace `os.mkdir`, so that a script can create the folder of an epoch a second time."""
-        files = self.files
-        if not (files and files.protects and files.is_protected_folder(_named_path(path, dir_fd))):
+        """Replace `os.mkdir`. A script can create the folder of an epoch a second time."""
+        files, found = self.files, _named_path(path, dir_fd)
+        with contextlib.ExitStack() as call:
+            if not os.path.lexists(found):
+                self._report(lambda: self._change_folder(call, found))
+            elif files and files.is_protected_folder(found) and not self._is_ours():
+                return
             mkdir(path, mode, dir_fd=dir_fd)
+
+    def rmdir(self, rmdir: Callable[..., None], /, path: Any, *, dir_fd: int | None = None) -> None:
+        """Replace `os.rmdir`."""
+        with contextlib.ExitStack() as call:
+            if _is_folder(found := _named_path(path, dir_fd)):
+                self._report(lambda: self._change_folder(call, found))
+            if not (self.files and self.files.is_gone_by_restart(found)):
+                rmdir(path, dir_fd=dir_fd)
+
+    def rmtree(self, rmtree: Callable[..., None], /, path: Any, *given: Any, **named: Any) -> None:
+        """Replace `shutil.rmtree`, which fails for a missing folder before it calls any of the other functions."""
+        if not (self.files and self.files.is_gone_by_restart(_named_path(path, named.get("dir_fd")))):
+            rmtree(path, *given, **named)
 
     def script_succeeded(self) -> None:
         """Keep the results of a script that has not joined, as its own checkpoint has left it nothing to train."""
@@ -143,41 +199,70 @@ class FileWatch:
         for listener in self.listeners if path else ():
             listener(path, writes)
 
-    def _change(self, path: str, change: Change, *, writes: bool = True) -> str:
-        """Report a change, and return the path. Return an empty string for a folder, a device or a pipe."""
+    def _is_taken(self, path: str) -> bool:
+        """Return whether a call that needs a free name is to fail: the script may search for one, or take a lock."""
+        return os.path.lexists(path) and not (self.files and self.files.has_joined and path in self.files.protected)
+
+    def _change(
+        self, call: contextlib.ExitStack, path: str, change: Change, *, writes: bool = True, is_known: bool = True
+    ) -> str:
+        """Report a change that lasts until `call` is closed. Return the path; nothing for a folder, device or pipe."""
         if not path or not (os.path.isfile(path) or os.path.islink(path) or not os.path.exists(path)):
             return ""
         if writes:
             self._notify(path, writes=True)
         if self.files is not None:
-            self.files.before_change(path, change, writes=writes)
+            if change is Change.MODIFY:
+                self.files.before_read(path)
+            call.enter_context(self.files.changing(path, change, writes=writes, is_known=is_known))
         return path
 
-    def _move(self, source: str, target: str) -> None:
-        """Report the renaming of a file, or of all files in a folder."""
+    def _change_folder(self, call: contextlib.ExitStack, path: str) -> None:
+        if self.files is not None and path and (_is_folder(path) or not os.path.lexists(path)):
+            call.enter_context(self.files.changing_folder(path))
+
+    def _move(self, call: contextlib.ExitStack, source: str, target: str) -> None:
+        """Report the renaming of a file, or of a folder with all that it holds."""
+        if (files := self.files) is not None:
+            files.before_read(source)
         if not target or source == target or not os.path.lexists(source):
             return
-        files = self.files
-        if files and os.path.isdir(source) and not os.path.islink(target) and files.is_protected_folder(target):
-            earlier = list(_files_at(target))
-            if files.protected.issuperset(earlier):  # the folder is in the way only because of the restart
-                for path in earlier:
-                    self._change(path, Change.UNLINK, writes=False)
-                shutil.rmtree(target)
-        for path in _files_at(source):
-            self._change(path, Change.MODIFY, writes=False)
-            self._change(target + path.removeprefix(source), Change.UNLINK)
+        for old in _paths_at(source):
+            new = target + old.removeprefix(source)
+            if _is_folder(old):
+                self._change_folder(call, old)
+                self._change_folder(call, new)
+            else:
+                is_known = files is None or files.knows_origin(old)
+                self._change(call, old, Change.MODIFY, writes=False)
+                self._change(call, new, Change.UNLINK, is_known=is_known)
 
 
 WATCHED = FileWatch()
 """The watch of this process."""
 
 
-def _files_at(path: str) -> Iterator[str]:
-    if os.path.islink(path) or not os.path.isdir(path):
-        yield path
-    else:
-        yield from (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
+def _paths_at(path: str) -> Iterator[str]:
+    """Yield a path, and all files and folders below it."""
+    yield path
+    for folder, folders, names in os.walk(path) if _is_folder(path) else ():
+        yield from (os.path.join(folder, name) for name in (*folders, *names))
+
+
+def _is_folder(path: str) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _is_missing(target: Any) -> bool:
+    return isinstance(target, str | bytes | os.PathLike) and not os.path.exists(target)
+
+
+def _is_called_by_library() -> bool:
+    """Return whether Python's own library or an installed package has called `open`, other than through `pathlib`."""
+    frame = inspect.currentframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith((__name__, "pathlib")):
+        frame = frame.f_back
+    return frame is None or is_installed(frame.f_code.co_filename)
 
 
 def _real_path(target: Any) -> str:
@@ -215,7 +300,7 @@ class _Patch:
         functools.update_wrapper(self, original)
         self.__module__, self._name = module.__name__, name
         self._call = functools.partial(replacement, original)
-        for functions in (os.supports_dir_fd, os.supports_follow_symlinks):  # libraries look their functions up there
+        for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):  # libraries look there
             if original in functions:
                 functions.add(self)
 
@@ -257,9 +342,16 @@ def _replacements(module: ModuleType) -> list[tuple[object, str, object]]:
     if module is os:
         opening = _Patch(io, "open", WATCHED.open)
         methods = {"replace": "rename", "unlink": "remove", "symlink": "link"}
-        names = (*methods, *methods.values(), "mkdir")
+        names = (*methods, *methods.values(), "mkdir", "rmdir", "truncate", "utime")
         of_os = ((os, name, _Patch(os, name, getattr(WATCHED, methods.get(name, name)))) for name in names)
-        return [(builtins, "open", opening), (io, "open", opening), *of_os]  # pathlib calls `io.open`
+        holders = [(sys.modules.get(holder), name) for holder, name in _OWN_OPENS.items()]
+        return [
+            (builtins, "open", opening),
+            (io, "open", opening),  # pathlib calls this one
+            *((holder, name, opening) for holder, name in holders if getattr(holder, name, None) is io.open),
+            *of_os,
+            (shutil, "rmtree", _Patch(shutil, "rmtree", WATCHED.rmtree)),
+        ]
     save = module.save
 
     @functools.wraps(save)
@@ -275,18 +367,40 @@ def watch_files(folder: Path | None) -> None:
     folder: the node's `SCRIPT_FOLDER`. If given, the script's first process puts back what a crash has left aside, and
         protects the files of earlier starts from here on. Other ranks do so once they have joined.
     """
-    if folder is not None and WATCHED.files is None and _is_first_process(folder):
-        problems = put_all_back(folder)
-        WATCHED.files = KeptFiles(folder)
-        WATCHED.files.problems += problems
+    if folder is not None and WATCHED.files is None and _is_first_process(folder, holds=True):
+        WATCHED.files = _recovered_files(folder)
     patch(os)
 
 
-def _is_first_process(folder: Path) -> bool:
-    """Lock the folder until this process ends; return False if its parent, for example, has done so."""
-    try:
-        folder.mkdir(exist_ok=True)
-        fcntl.flock(os.open(folder / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        return not isinstance(error, BlockingIOError)  # some file systems have no locks
+def files_at_join(folder: Path, *, leads: bool) -> KeptFiles:
+    """Return the files of a script that joins, and watch these from here on. leads: whether this is rank 0."""
+    files = WATCHED.files
+    if files is None or files.has_joined or files.folder != folder:
+        recovers = leads and files is None and _is_first_process(folder, holds=False)
+        earlier, files = files, _recovered_files(folder) if recovers else KeptFiles(folder)
+        if earlier is not None:
+            earlier.open_files.stop_reporting()
+        WATCHED.files = files
+    files.joined(leads=leads)
+    return files
+
+
+def _recovered_files(folder: Path) -> KeptFiles:
+    problems = put_all_back(folder)
+    files = KeptFiles(folder)
+    files.problems += problems
+    return files
+
+
+def _is_first_process(folder: Path, *, holds: bool) -> bool:
+    """Lock the folder; return False if this process's parent, for example, has done so. holds: until it ends."""
+    with contextlib.ExitStack() as stack:
+        try:
+            folder.mkdir(exist_ok=True)
+            descriptor = os.open(folder / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+            if not holds:
+                stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)  # some file systems have no locks
     return True

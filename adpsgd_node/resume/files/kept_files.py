@@ -1,36 +1,49 @@
-"""Keep the files of a script's earlier starts while the script repeats what it had done before.
+"""Decide which changes of a restarted script to its files are to be undone, and record the files that it writes.
 
 A restarted script clears its folder again, and goes through the trained epochs with the run's present model. All its
-calls succeed, but each file that it had written while it trained is first set aside (`aside_file`). `file_watch`
-reports the calls, and `resume` decides when the files are put back.
+calls succeed, but these go through the `Journal`:
 
-No failure here may end the training, so each becomes one of `problems`.
+| while the script                    | the journal gets                                                     |
+|-------------------------------------|----------------------------------------------------------------------|
+| has not caught up                   | each change that destroys content of a file of its earlier training |
+| repeats its own epochs              | also each such change to any other file, and what it creates         |
+| skips epochs, whoever trained them  | also what it appends                                                 |
+
+`file_watch` reports the calls, and `ScriptMemory` decides when they are undone. No failure here may end the training,
+so each becomes one of `problems`.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import filecmp
-import io
-import itertools
 import os
-import shutil
 import threading
-import weakref
+import time
 import zipfile
-from collections.abc import Callable, Iterable
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
-from adpsgd_node.resume.files.aside_file import AsideFile, Change, aside_files
+from adpsgd_node.resume.files.aside_file import Change, PathKind
+from adpsgd_node.resume.files.journal import Journal, keep_beside
+from adpsgd_node.resume.files.open_files import OpenFile, OpenFiles, Use, mapped_files
 from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles
+from adpsgd_node.system.source_files import is_installed
 
-BESIDE = "before-restart"
-"""Is added to the name of an earlier file that is kept beside a new one."""
+MAX_UNLISTED = 8
+"""Most models, and most other files, that one start copies because they are older than the record."""
+QUIET_S, MAX_QUIET_WAITS = 0.2, 25
+"""How long other threads must have written nothing before a replay is undone, and how often that is awaited."""
+
+_CACHES = ("/.cache/", "/__pycache__", "/.triton", "/torchinductor_")
+"""Compilers and libraries fill these folders during the first epoch, and native code reads them later."""
 _SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar")
 _ZIP, _LEGACY = b"PK\x03\x04", b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
 """The first bytes of a file of `torch.save`, and the magic number near the start of its format before torch 1.6."""
-_HEAD_BYTES = 256
+_HEAD_BYTES, _MAP_HEAD_BYTES = 256, 1 << 20
 
 
 class KeptFiles:
@@ -38,16 +51,17 @@ class KeptFiles:
 
     def __init__(self, folder: Path) -> None:
         """Protect the files that the record in a node's `SCRIPT_FOLDER` names."""
-        self.folder, self.record = folder, WrittenFiles(folder)
-        self.problems: list[str] = []
+        self.folder, self.record, self.open_files = folder, WrittenFiles(folder), OpenFiles()
+        self.journal = Journal(folder, self.open_files)
+        self.problems, self.withdrawn = self.journal.problems, self.journal.withdrawn
         self.has_joined = False
-        self.protected = set(self.record.in_training)
-        self._protects_models = not self.record.is_complete
-        """Whether each saved model is protected, as the record may lack it."""
-        self._earlier = frozenset(self.protected)
-        self._guards_appends = False
+        self.earlier = frozenset(self.record.in_training)
+        """The files of the training in earlier starts."""
+        self.protected = set(self.earlier)
         self.created: set[str] = set()
         """The new files that the script has written since it joined, while others were protected."""
+        self.new_folders: set[str] = set()
+        """The folders that this start has created, and in which no earlier training has written a file."""
         self.changed: dict[str, None] = {}
         """The files that the script has changed since it joined, or since the reader has cleared this."""
         self.removed: set[str] = set()
@@ -55,66 +69,158 @@ class KeptFiles:
         self.before_access: Callable[[], None] = lambda: None
         """Is called before the script opens or changes a file, while files are protected."""
         self.on_change: Callable[[Change], None] = lambda _: None
-        self._aside: dict[str, AsideFile] = {}
-        self._open = weakref.WeakKeyDictionary[IO[Any], str]()
+        self._earlier_folders = _folders_of(self.earlier)
+        self._is_restart = bool(self.earlier) or not self.record.is_complete
+        self._repeats = self._skips = False
+        self._results: set[str] = set()
+        """What the script has created while it repeated its own epochs, except for logs."""
+        self._recent: set[str] = set()
+        self._drafts: set[str] = set()
+        self._maps: dict[str, object] = {}
+        """The files that were mapped at the join, until their state changes. Data sets are mapped for writing, too."""
+        self._unlisted = collections.Counter[bool]()
+        self._writes = collections.Counter[int]()
+        """The number of changes by each thread."""
+        self._began_ns = _time_of_files(folder)
         self._lock = threading.RLock()  # scripts also save in threads
 
     @property
     def protects(self) -> bool:
-        return bool(self.protected) or self._protects_models or self._guards_appends
+        return self._is_restart or bool(self.protected)
 
     # What the script does
 
-    def before_change(self, path: str, change: Change, *, writes: bool = True) -> None:
-        """Record a file, and set it aside if it is protected. writes: False if the script only removes the name."""
+    @contextlib.contextmanager
+    def changing(self, path: str, change: Change, *, writes: bool = True, is_known: bool = True) -> Iterator[None]:
+        """Enclose a call of the script that changes a file.
+
+        writes: False if the script only removes the name. is_known: see `Journal.changing`.
+        """
+        is_undone = is_draft = False
+        if self.protects:
+            self.before_access()
+            self._writes[threading.get_ident()] += 1
+            is_draft = self._repeats and self._is_draft(path)
+            is_useless = path in self.protected and path not in self.journal.paths and _is_cut_off_file(path)
+            is_new = path not in self.journal.paths and (is_draft or is_useless or not os.path.lexists(path))
+            # A temporary file of native code must not come back once the script has renamed or removed it.
+            is_consumed = not (writes or is_draft or self.knows_origin(path))
+            is_undone = not (is_useless or is_consumed) and self._is_undone(path, change)
+            if is_new and writes and self.has_joined:
+                self.created.add(path)
+            if is_new and is_undone and change is not Change.APPEND:
+                self._results.add(path)
+        self.withdrawn.drop(path)
+        if writes:
+            self.withdrawn.bring_back_folder_of(path)
         with self._lock:
-            if self.protects:
-                self.before_access()
-                is_useless = path in self.protected and path not in self._aside and is_cut_off(path)
-                if os.path.lexists(path) and not is_useless:
-                    self._set_aside(path, change)
-                elif writes and self.has_joined and path not in self._aside:
-                    self.created.add(path)
-            if writes:
+            if is_undone:
+                self._recent.add(path)
+            elif writes:
+                self._keep_unlisted(path, change)
                 self._add(path)
             if self.has_joined and len(self.changed) < MAX_FILES:
                 self.changed[path] = None
                 self.on_change(change)
+        with contextlib.ExitStack() as stack:
+            if is_undone:
+                stack.enter_context(self.journal.changing(path, change, is_draft=is_draft, is_known=is_known))
+            yield
 
-    def opened(self, path: str, file: IO[Any]) -> None:
+    @contextlib.contextmanager
+    def changing_folder(self, path: str) -> Iterator[None]:
+        """Enclose a call of the script that creates, removes or renames a folder."""
+        if self.protects:
+            self.before_access()
+        self.withdrawn.bring_back_folder_of(path)
+        is_new = not os.path.lexists(path)
+        is_undone = path in self.journal.paths or (self._repeats and not _is_cache(path))
+        if is_undone and is_new and path not in self.journal.paths:
+            self._results.add(path)
+        with self.journal.changing(path, Change.UNLINK) if is_undone else contextlib.nullcontext():
+            yield
+        if is_new and path not in self._earlier_folders and len(self.new_folders) < MAX_FILES:
+            self.new_folders.add(path)
+
+    def before_read(self, path: str) -> None:
+        """Bring a file back that the replay had created, as the script needs it."""
+        if self.withdrawn.bring_back(path):
+            self._add(path)
+            self.problems.append(
+                f"the script reads {path}, which it has written only while it replayed its trained epochs. If the "
+                "file depends on the model, it stems from the model at the restart"
+            )
+
+    def opened(self, file: IO[Any], opened: OpenFile) -> None:
         """Note a file that the script has opened for writing, as it may keep a log open for the whole training."""
-        with self._lock:
-            self._open[file] = path
+        is_brief = self._skips or threading.current_thread() is not threading.main_thread()
+        opened.is_result = is_brief and not opened.appends and opened.path not in self.journal.paths
+        self.open_files.add(file, opened, self._writing if self.protects else None)
+
+    def opened_draft(self, path: str) -> None:
+        """Note an empty file that the script has opened by its descriptor, as `tempfile` does."""
+        if self.protects and not self.knows_origin(path):
+            self._drafts.add(path)
+
+    @contextlib.contextmanager
+    def _writing(self, opened: OpenFile, method: str) -> Iterator[None]:
+        """Enclose a call of a method of an open file."""
+        path, writes = opened.path, method in ("write", "truncate")
+        if writes and not self.open_files.is_flushing:
+            self.before_access()
+        self._writes[threading.get_ident()] += 1
+        # numpy, `shutil` and `mmap` write by the descriptor. That of a text file is only for `fsync` or a lock.
+        lends = method == "fileno" and not opened.is_text
+        change = Change.MODIFY if method == "truncate" or (writes and not opened.is_at_end) else Change.APPEND
+        is_log = opened.use is Use.LOG and not opened.is_result and (writes or lends)
+        if path in self.journal.paths or (is_log and self._is_undone(path, change)):
+            with self.journal.changing(path, change):
+                if lends:
+                    self.journal.lend(path)
+                yield
+        else:
+            yield
+        if method == "close":
+            self.journal.take_back(path)
+
+    def knows_origin(self, path: str) -> bool:
+        """Return False for a file that has appeared since this start, although the script was not seen to write it."""
+        known = self.journal.at_start, self.record.in_training, self.record.before_training, self._drafts
+        with contextlib.suppress(OSError):
+            return any(path in paths for paths in known) or os.lstat(path).st_ctime_ns < self._began_ns
+        return True
 
     def is_protected_folder(self, path: str) -> bool:
         """Return whether a script that has joined had filled this folder before its restart."""
         prefix = path + os.sep
-        return self.has_joined and os.path.isdir(path) and any(one.startswith(prefix) for one in self.protected)
+        return self.has_joined and os.path.isdir(path) and any(file.startswith(prefix) for file in self.protected)
+
+    def is_gone_by_restart(self, path: str) -> bool:
+        """Return whether the script may count on a file or a folder that is gone, so that removing it must succeed."""
+        is_earlier = self.protects and self.has_joined and (path in self.earlier or path in self._earlier_folders)
+        is_listed = is_earlier or path in self.withdrawn.files or path in self.withdrawn.folders
+        return (is_listed or path in self.removed) and not os.path.lexists(path)
 
     # What the node decides
 
     def joined(self, *, leads: bool) -> None:
         """Note that the script has joined. leads: whether this is rank 0, which puts back what others have left."""
-        with self._lock:
-            if not self.record.path.exists():  # the run was reset meanwhile, or the script has cleared this folder
-                self.record = WrittenFiles(self.folder)
-                self._aside.clear()
-                self.release()
-            self._aside |= {file.path: file for file in aside_files(self.folder)} if leads else {}
-            self.has_joined = True
-            for path in self.flush():
-                self._add(path)
+        if not self.record.path.exists():  # the run was reset meanwhile, or the script has cleared this folder
+            self.record = WrittenFiles(self.folder)
+            self.accept()
+        if leads:
+            self.journal.adopt()
+        self.has_joined = True
+        for opened in self.open_files.named():
+            self._add(opened.path)
+        self._maps = {path: _state_of_map(path) for path in mapped_files() & self.record.before_training}
 
-    def flush(self) -> dict[str, list[IO[Any]]]:
-        """Flush the files that the script has open for writing, and return them by their paths."""
-        found: dict[str, list[IO[Any]]] = {}
-        with self._lock:
-            for file, path in list(self._open.items()):
-                with contextlib.suppress(OSError, ValueError, RuntimeError):  # closed, removed, or in use
-                    file.flush()
-                    if os.path.samestat(os.fstat(file.fileno()), os.stat(path)):
-                        found.setdefault(path, []).append(file)
-        return found
+    def flush(self) -> None:
+        """Flush the files that the script has open for writing, and record the mapped ones that it has changed."""
+        self.open_files.flush()
+        for path in [path for path, state in self._maps.items() if _state_of_map(path) != state]:
+            del self._maps[path]
+            self._add(path)
 
     def take_changed(self) -> list[str]:
         """Return `changed`, and clear it."""
@@ -122,58 +228,123 @@ class KeptFiles:
             changed, self.changed = self.changed, {}
         return list(changed)
 
-    def guard_appends(self) -> None:
-        """Make `put_back` also remove what the script appends from here on to a file of an earlier start."""
+    def take_recent(self) -> set[str]:
+        """Return the files that have gone through the journal since the last call."""
         with self._lock:
-            if self._earlier and not self._guards_appends:
-                self._guards_appends = True
-                for path, files in self.flush().items():
-                    if _are_text(files):
-                        self._set_aside(path, Change.APPEND)
+            recent, self._recent = self._recent, set()
+        return recent
+
+    def set_stage(self, *, repeats: bool, skips: bool) -> None:
+        """Choose the changes that are to be undone from here on; see the table above."""
+        if skips and self.protects and not self._skips:
+            self.open_files.flush()
+        self._repeats, self._skips = repeats and self.protects, (skips or self._skips) and self.protects
 
     def put_back(self) -> None:
-        """Make all protected files as they were, and stop guarding against appends."""
-        with self._lock:
-            self._guards_appends = False
-            self._put_back(list(self._aside))
+        """Make the earlier files and the logs as they were, and let the script append again.
 
-    def put_models_back(self) -> None:
-        """Put back the saved models that the script has overwritten, so that not all of them take their room twice."""
-        with self._lock:
-            is_open = self.flush()
-            self._put_back([path for path in self._aside if path not in is_open and is_model(path)])
+        What the script has created stays until `end_replay`, as its variables may still refer to it.
+        """
+        if self._skips:
+            self._await_writers()
+        self._skips = False
+        paths = self.journal.paths.copy()
+        self._undo([path for path in paths if paths[path] is not PathKind.FOLDER and path not in self._results])
 
-    def release(self, *, except_for: Iterable[str] = ()) -> None:
-        """Put all files back, and let the script change them from here on."""
-        with self._lock:
-            self.put_back()
-            self.protected, self._protects_models = set(except_for), False
-            self.created.clear()
+    def put_models_back(self, paths: Iterable[str]) -> None:
+        """Put back the saved models among these files, so that not all of them take their room twice."""
+        models = {path for path in paths if self.journal.paths.get(path) is PathKind.FILE and is_model(path)}
+        self._undo(models - {opened.path for opened in self.open_files.named()})
+
+    def end_replay(self, *, keep: Iterable[str] = (), protect: Iterable[str] = ()) -> None:
+        """Undo all changes. keep: created files that stay. protect: the only files that are protected from here on."""
+        if self._skips or self._repeats:
+            self._await_writers()
+        self._repeats = self._skips = False
+        self._accept(self._results.intersection(keep))
+        self._undo(paths := list(self.journal.paths))
+        for path in self.open_files.uses().keys() & paths if paths else ():
+            self._add(path)
+        self.protected = set(protect)
+        self.created.clear()
+        self._results.clear()
+
+    def release(self, *, keep: Iterable[str] = ()) -> None:
+        """Like `end_replay`, and let the script change all files from here on."""
+        self.end_replay(keep=keep)
+        self._is_restart = False
+        self.open_files.stop_reporting()
 
     def accept(self) -> None:
-        """Leave all files as the script has made them since the last `put_back`, and protect none."""
-        with self._lock:
-            while self._aside:
-                with contextlib.suppress(OSError):
-                    self._aside.popitem()[1].discard()
-            self.release()
+        """Like `release`, but leave the earlier files as the script has made them since the last `put_back`."""
+        self._accept(self.journal.paths.keys() - self._results)
+        self.release()
 
     def keep_both(self) -> None:
         """Leave the results of a script that has ended without joining, with the earlier files beside them."""
-        self.flush()
-        for path, file in list(self._aside.items()):
+        self.open_files.flush()
+        for file in filter(None, map(self.journal.find, list(self.journal.paths))):
             with contextlib.suppress(OSError):  # the script has removed the file, which is then put back
-                if not filecmp.cmp(path, file.content, shallow=False):
-                    shutil.move(file.content, name_beside(path))
-                self._aside.pop(path).discard()
+                if not filecmp.cmp(file.path, file.content, shallow=False):
+                    keep_beside(file.content, file.path)
+                self.journal.forget([file.path])
         self.release()
 
-    def remove(self, paths: Iterable[str]) -> None:
-        """Remove files that only the repetition has made."""
-        for path in paths:
-            with contextlib.suppress(OSError):
-                os.unlink(path)
-                self.removed.add(path)
+    def _is_undone(self, path: str, change: Change) -> bool:
+        if path in self._results and not self._repeats:  # the code after the loop writes this file, too
+            self._accept([path])
+        if path in self.journal.paths:
+            return True
+        if (self._skips if change is Change.APPEND else self._repeats) and not _is_cache(path):
+            return True
+        if change is Change.APPEND:
+            return self._skips and path in self.earlier
+        return path in self.protected and path not in self.created and os.path.lexists(path)
+
+    def _is_draft(self, path: str) -> bool:
+        with contextlib.suppress(OSError):
+            return path in self._drafts or not (os.lstat(path).st_size or self.knows_origin(path))
+        return False
+
+    def _undo(self, paths: Collection[str]) -> None:
+        if paths:
+            self.open_files.flush()
+            self.journal.undo(paths)
+
+    def _accept(self, paths: Collection[str]) -> None:
+        self.journal.forget(paths)
+        self._results.difference_update(paths)
+        for path in filter(os.path.isfile, paths):
+            self._add(path)
+
+    def _await_writers(self) -> None:
+        """Let the replay's last entries reach their files. TensorBoard, for one, writes them in a thread."""
+        self._writes.pop(threading.get_ident(), None)
+        for _ in range(MAX_QUIET_WAITS):
+            if not self._writes:
+                break
+            self._writes.clear()
+            time.sleep(QUIET_S)
+        self.open_files.flush()
+
+    def _keep_unlisted(self, path: str, change: Change) -> None:
+        """Copy a file that a version without a record may have written, before the script first overwrites it."""
+        record = self.record
+        is_listed = path in record.in_training or path in record.before_training
+        if not (record.began_late and self.has_joined) or change is Change.APPEND or is_listed:
+            return
+        if not (os.path.isfile(path) and self.knows_origin(path)) or _is_cache(path):
+            return
+        self._unlisted[kind := is_model(path, or_archive=True)] += 1
+        if self._unlisted[kind] <= MAX_UNLISTED:
+            try:
+                outcome = f"The earlier file is kept as {keep_beside(path, path)}"
+            except OSError as error:
+                outcome = f"The earlier file cannot be kept: {error.strerror}"
+            self.problems.append(
+                f"the script overwrites {path}. Its best score and its history have begun again, as this run began "
+                f"under a version that did not store them. {outcome}"
+            )
 
     def _add(self, path: str) -> None:
         try:
@@ -184,56 +355,33 @@ class KeptFiles:
                 "the script clears that folder, give the node another --output"
             )
 
-    def _is_protected(self, path: str, change: Change) -> bool:
-        if path in self.created:
-            return False
-        if change is Change.APPEND:
-            return self._guards_appends and path in self._earlier
-        is_unlisted_model = self._protects_models and self.has_joined and is_model(path) and not is_cut_off(path)
-        return path in self.protected or is_unlisted_model
 
-    def _set_aside(self, path: str, change: Change) -> None:
-        file = self._aside.get(path)
-        try:
-            if file is None and self._is_protected(path, change):
-                file = AsideFile.create(self.folder, path)
-            if file is not None:
-                self._aside[path] = file
-                is_in_use = change is Change.OVERWRITE and path in self.flush()
-                file.keep(Change.MODIFY if is_in_use else change)
-        except OSError as error:
-            if self._aside.pop(path, None) and file is not None:
-                file.give_up(error)
-            self.problems.append(f"cannot set {path} aside, so the restarted script changes it: {error.strerror}")
-
-    def _put_back(self, paths: list[str]) -> None:
-        is_open = self.flush() if paths else {}
-        for path in paths:
-            file, handles = self._aside.pop(path), is_open.get(path, [])
-            try:
-                if _are_text(handles):
-                    file.put_back(in_place=bool(handles))
-                    for handle in handles:
-                        handle.seek(0, os.SEEK_END)
-                    continue
-                # The writer of an archive or a compressed stream cannot go on at the end of another one.
-                if file.has_content:
-                    beside = shutil.move(file.content, name_beside(path))
-                    self.problems.append(f"the restarted script is writing {path} again. The earlier file is {beside}")
-                file.discard()
-            except OSError as error:
-                self.problems.append(file.give_up(error))
+def _folders_of(paths: Iterable[str]) -> set[str]:
+    folders = set(map(os.path.dirname, paths))
+    return folders | {str(parent) for folder in folders for parent in Path(folder).parents}
 
 
-def _are_text(files: list[IO[Any]]) -> bool:
-    return all(isinstance(file, io.TextIOBase) for file in files)
+def _time_of_files(folder: Path) -> int:
+    """Return the present time in nanoseconds by the clock of a file system, which may lag behind the machine's."""
+    with contextlib.suppress(OSError):
+        os.utime(folder)
+        return folder.stat().st_ctime_ns
+    return time.time_ns()
 
 
-def name_beside(path: str) -> str:
-    """Return a free name for an earlier version of a file, such as `best.before-restart.pt`."""
-    stem, suffix = os.path.splitext(path)
-    names = (f"{stem}.{BESIDE}{f'-{number}' * (number > 1)}{suffix}" for number in itertools.count(1))
-    return next(name for name in names if not os.path.lexists(name))
+def _state_of_map(path: str) -> object:
+    """Return a value that changes when the script writes to a mapped file. Not each such write changes its time."""
+    with contextlib.suppress(OSError):
+        return os.stat(path).st_mtime_ns, zlib.crc32(_head(path, _MAP_HEAD_BYTES))
+    return None
+
+
+def _is_cache(path: str) -> bool:
+    return is_installed(path) or any(part in path for part in _CACHES)
+
+
+def _is_cut_off_file(path: str) -> bool:
+    return os.path.isfile(path) and not os.path.islink(path) and is_cut_off(path)
 
 
 def is_model(path: str, *, or_archive: bool = False) -> bool:
@@ -251,9 +399,9 @@ def is_cut_off(path: str) -> bool:
     return head.startswith(_ZIP) and not zipfile.is_zipfile(path)
 
 
-def _head(path: str) -> bytes:
+def _head(path: str, size: int = _HEAD_BYTES) -> bytes:
     with contextlib.suppress(OSError):
         if os.path.isfile(path):  # opening a named pipe would block
             with open(path, "rb") as file:
-                return file.read(_HEAD_BYTES)
+                return file.read(size)
     return b""

@@ -45,6 +45,8 @@ class WrittenFiles:
                     self.in_training[path] = None
                 case [str(path), False]:
                     self.before_training.add(path)
+        self.began_late = not self.is_complete and self.path.exists()
+        """Whether the node had trained before it began this record."""
         self.is_complete &= len(self.in_training) < MAX_FILES
 
     def add(self, path: str, *, in_training: bool) -> None:

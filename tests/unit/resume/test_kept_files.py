@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import errno
 import gzip
+import json
 import os
 import pickle
 import shutil
+import sys
 import tempfile
+import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,6 +22,7 @@ import torch
 from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.resume.files import aside_file
 from adpsgd_node.resume.files.file_watch import WATCHED, patch
+from adpsgd_node.resume.files.journal import KEPT_FOLDER, put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
 
@@ -32,7 +37,7 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     monkeypatch.setattr(WATCHED, "files", None)
 
     def start(*, skips: bool = True) -> KeptFiles:
-        assert as_node(aside_file.put_all_back, tmp_path / SCRIPT_FOLDER) == []
+        assert as_node(put_all_back, tmp_path / SCRIPT_FOLDER) == []
         files = WATCHED.files = as_node(KeptFiles, tmp_path / SCRIPT_FOLDER)
         if skips:
             skip(files)
@@ -44,7 +49,7 @@ def start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
 
 def skip(files: KeptFiles) -> None:
     as_node(files.joined, leads=True)
-    as_node(files.guard_appends)
+    as_node(files.set_stage, repeats=True, skips=True)
 
 
 def contents() -> dict[str, object]:
@@ -76,6 +81,11 @@ def by_folder(value):
     os.rename("draft", "epoch")
 
 
+def by_appended_array(value):
+    with open("file", "ab") as file:
+        np.save(file, np.full(4, value))
+
+
 WAYS = {
     "torch": lambda value: torch.save(obj=value, f=Path("file")),
     "safetensors": lambda value: safetensors.torch.save_file({"w": torch.tensor([value])}, "file"),
@@ -91,6 +101,7 @@ WAYS = {
     "new folder": lambda value: (os.mkdir("epoch"), written(value, name="epoch/file")),
     "renamed folder": by_folder,
     "link": lambda value: (Path("best").unlink(missing_ok=True), Path("best").symlink_to(f"epoch_{value}")),
+    "appended array": by_appended_array,
     "removal": lambda value: written(value) if value == 1 else os.remove("file"),
 }
 
@@ -162,7 +173,7 @@ def test_a_model_of_an_earlier_experiment_is_not_protected(start, tmp_path, run,
     torch.save(2, "best")
     written(2)
     as_node(files.release)
-    assert (torch.load("best"), Path("file").read_text()) == (expected, "2\n")
+    assert (torch.load("best"), Path("file").read_text()) == (expected, f"{expected}\n")
 
 
 def test_a_script_that_ends_without_joining_keeps_its_results_and_the_earlier_files(start) -> None:
@@ -193,6 +204,7 @@ def test_a_file_that_cannot_be_set_aside_is_named_and_the_script_goes_on(start) 
     files = start()
     written(2)
     assert f"cannot set {Path.cwd()}/file aside" in files.problems[0]
+    assert contents() == {"file": b"2\n", "file.before-restart": b"1\n"}
 
 
 def test_the_record_has_the_scripts_files_and_outlasts_a_damaged_line(start) -> None:
@@ -208,3 +220,152 @@ def test_patched_functions_can_be_pickled_and_kept_in_a_class(start) -> None:
     assert pickle.loads(pickle.dumps([open, os.rename, torch.save])) == [open, os.rename, torch.save]
     type("Accessor", (), {"opener": open})().opener(file="made", mode="w").close()
     assert os.listdir() == ["made"]
+
+
+def restart(start, *names: str) -> KeptFiles:
+    """Write these files in a first start, and begin the replay of a second one."""
+    start()
+    for name in names or ["file"]:
+        Path(name).parent.mkdir(exist_ok=True)
+        written(1, name=name)
+    return start()
+
+
+def test_a_result_from_after_a_kill_stays_and_the_earlier_file_is_named(start, tmp_path) -> None:
+    files = restart(start)
+    written(2)
+    as_node(written, "by plain Python")
+    (warning,) = put_all_back(files.folder)
+    kept = tmp_path / KEPT_FOLDER / "1/file"
+    assert (contents(), kept.read_text(), str(kept) in warning) == ({"file": b"by plain Python\n"}, "1\n", True)
+
+
+def test_a_file_that_a_power_cut_has_damaged_does_not_pass_for_a_newer_result(start, monkeypatch) -> None:
+    files = restart(start)
+    written(2)
+    as_node(os.truncate, "file", 0)
+    monkeypatch.setattr(aside_file, "_boot", lambda: "another")
+    assert (len(put_all_back(files.folder)), contents()) == (1, {"file": b"1\n"})
+
+
+def test_the_lines_of_another_program_stay_in_a_shared_log(start) -> None:
+    files = restart(start)
+    written(2, "a")
+    as_node(written, "foreign", "a")
+    written(3, "a")
+    as_node(files.release)
+    assert contents() == {"file": b"1\n2\nforeign\n3\n"}
+    assert "another program" in files.problems[0]
+
+
+def test_ranks_that_write_the_same_files_do_not_take_each_other_for_another_program(start) -> None:
+    ranks = [restart(start, "file", "log"), start()]
+    for number, WATCHED.files in enumerate(ranks * 2):
+        written(number)
+        written(number, "a", "log")
+    for files in ranks:
+        as_node(files.release)
+        assert (contents(), files.problems) == ({"file": b"1\n", "log": b"1\n"}, [])
+
+
+@pytest.mark.parametrize("was_moved", [False, True])
+def test_a_note_of_format_1_is_put_back_and_the_unsealed_version_is_kept(start, tmp_path, was_moved) -> None:
+    folder, path = tmp_path / SCRIPT_FOLDER, os.path.realpath("file")
+    (note := aside_file.note_of(folder, path)).parent.mkdir(parents=True)
+    note.write_text(json.dumps({"format": 1, "path": path, "size": 2, "modified_ns": 5}))
+    if was_moved:
+        note.with_suffix(".content").write_text("1\n")
+    written(present := "2" if was_moved else "1\n2")
+    assert (len(put_all_back(folder)), contents()) == (1, {"file": b"1\n"})
+    assert (tmp_path / KEPT_FOLDER / "1/file").read_text() == f"{present}\n"
+
+
+def test_a_copy_is_synced_before_the_file_is_removed(start, monkeypatch) -> None:
+    restart(start)
+    as_node(os.link, "file", "other name")  # so the file is copied, as it is to another disk
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append((Path(f"/proc/self/fd/{fd}").readlink(), contents())))
+    written(2)
+    assert [path.suffix or path.name for path, _ in synced] == [".json", ".partial", "aside", SCRIPT_FOLDER]
+    assert all(found["file"] == b"1\n" for _, found in synced)
+
+
+@pytest.mark.parametrize("before_loop", [False, True])
+def test_a_memory_map_keeps_its_entries_and_gets_the_later_ones(start, before_loop) -> None:
+    for number in (1, 2):
+        files = start(skips=not before_loop)
+        table = np.lib.format.open_memmap("table.npy", "w+", "i4", (2,))
+        skip(files)
+        table[: number - 1] = -1
+        as_node(files.release)
+        table[number - 1] = number
+        as_node(files.flush)
+        del table
+    assert (np.load("table.npy").tolist(), files.problems) == ([1, 2], [])
+
+
+def test_a_new_binary_log_that_a_thread_appends_to_gets_no_replayed_entries(start) -> None:
+    def append(entry: bytes) -> None:
+        def write() -> None:
+            with open("events", "ab") as file:
+                file.write(entry)
+
+        (thread := threading.Thread(target=write)).start()
+        thread.join()
+
+    restart(start)
+    files = start(skips=False)
+    append(b"header ")
+    skip(files)
+    append(b"replayed ")
+    as_node(files.release)
+    append(b"trained")
+    assert (contents()["events"], files.problems) == (b"header trained", [])
+
+
+def test_what_the_replay_has_created_is_gone_until_the_script_needs_it(start) -> None:
+    files = restart(start)
+    for folder in ("samples", "cache", "epoch"):
+        os.mkdir(folder)
+        written(2, name=f"{folder}/first")
+    as_node(files.release)
+    assert (os.listdir(), files.problems) == (["file"], [])
+    written(3, name="samples/next")
+    os.remove("samples/first")
+    shutil.rmtree("epoch")
+    assert Path("cache/first").read_text() == "2\n"
+    assert sorted(contents()) == ["cache/first", "file", "samples/next"]
+    assert "cache/first" in files.problems[0]
+
+
+def test_a_script_that_catches_up_can_remove_again_what_it_had_removed(start) -> None:
+    files = restart(start, "epoch/file")
+    as_node(shutil.rmtree, "epoch")
+    os.remove("epoch/file")
+    os.rmdir("epoch")
+    shutil.rmtree("epoch")
+    with pytest.raises(FileNotFoundError):
+        os.remove("never written")
+    for folder in ("epoch", "dated"):
+        os.mkdir(folder)
+    assert files.new_folders == {os.path.realpath("dated")}
+
+
+def test_a_file_from_before_the_record_is_kept_beside_its_first_new_version(start, tmp_path) -> None:
+    torch.save(1, "best.pt")
+    (tmp_path / "000001").mkdir()
+    for _ in range(2):
+        files = start()
+        torch.save(2, "best.pt")
+        as_node(files.release)
+    for value in (3, 4):
+        torch.save(value, "best.pt")
+    assert {name: torch.load(name) for name in contents()} == {"best.pt": 4, "best.before-restart.pt": 1}
+    assert "best.before-restart.pt" in files.problems[0]
+
+
+def test_the_open_that_ipython_has_taken_for_its_cells_is_replaced(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "IPython.core.interactiveshell", shell := SimpleNamespace(io_open=open))
+    monkeypatch.setattr("adpsgd_node.resume.files.file_watch._patched", set())
+    with patch(os):
+        assert shell.io_open is open
