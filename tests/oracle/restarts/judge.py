@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from oracle.judge import Verdict
@@ -18,7 +19,7 @@ def judge(trial: Trial) -> Verdict:
     for name, notes in trial.nodes.items():
         wrong += [f"files: on {name}, {fault}" for fault in wrong_files(trial.plan, notes, trial.logs[name])]
         replayed = [ending.epoch for ending in endings_of(notes) if ending.is_replay]
-        if replayed and "--replay-epochs" not in trial.plan.options and "replays" not in trial.logs[name]:
+        if replayed and not re.search(r"replays .*, as ", trial.logs[name]):
             wrong.append(f"replay: {name} has run the epochs {replayed} again, and no line says why")
     return Verdict(wrong=wrong)
 

@@ -64,9 +64,7 @@ def _on_one_node(trial: Trial) -> Iterator[str]:
                 lineage = lineages[note["after"]["weight"]] = [*earlier, note]
                 due, has_optimizer = len(lineage), True
         length_at[note["stamp"]] = len(lineage)
-    # A script joins at its first backward pass, so its first step is a no-op. If the script has resumed at the very
-    # beginning of the run's epoch, that step takes the place of a real one, as no pass is longer than its loader.
-    slack, sizes = KILL_STEPS * kills + sum(note["point"] == "resumed" for note in notes), _sizes(lineage)
+    slack, sizes = KILL_STEPS * kills, _sizes(lineage)
     if sum(abs(size - trial.plan.steps) for size in sizes) > slack:
         yield f"epochs: the model has had {sizes} steps, under plain Python {trial.plan.steps} in each"
     else:

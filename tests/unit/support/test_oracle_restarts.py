@@ -35,7 +35,7 @@ def training(first: int, end: int, *, dropout: float = 0.1) -> Notes:
     return notes
 
 
-def restarted(second: Notes, how: str = "stopped", log: str = "the script replays its epochs") -> Trial:
+def restarted(second: Notes, how: str = "stopped", log: str = "it replays them, as it has a hook") -> Trial:
     """Return a trial whose second start has these notes, and whose files are those of each epoch's first ending."""
     notes = [START, *training(0, STOP), {"point": how, "epoch": -1}, START, *second, END]
     notes = [note | {"stamp": stamp} for stamp, note in enumerate([*notes, {"point": "exit", "epoch": EPOCHS}])]
