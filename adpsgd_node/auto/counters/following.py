@@ -101,7 +101,8 @@ class CounterDriver(EpochDriver):
         self._ended_at = 0
         """The position at which the node has finished, if that was the inferred end of the training; else 0."""
         self._leaving: EpochLeaving | None = None
-        self._has_left_epochs = False
+        self._has_left_epochs, self._waits_until = False, 0
+        """`_waits_until`: the step from which a script that has left epochs trains, even without a main counter."""
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
         elif loop.host.script_folder:
@@ -156,7 +157,7 @@ class CounterDriver(EpochDriver):
         if self._steps == 1:
             self._epochs.begin(stack)
             self.ends_range_with_pass = self._epochs.end_range_with_pass(self.loop.took_last_batch)
-            self._expects_main = self._may_have_main(stack)
+            self._expects_main = self._expects_main if self._has_left_epochs else self._may_have_main(stack)
         if not self.loop.steps.detached:
             self._carried.read(stack, list(self._counters.values()), self._epochs.depth)
         for counter in self._counters.values():
@@ -253,8 +254,12 @@ class CounterDriver(EpochDriver):
         if self._leaving is None or not self._in_trainer():
             return
         self._leaving.first_batch(this, at_join=at_join)
-        if self._has_left_epochs and self._main is None and self._waits_for_main(expected=self._expects_main):
-            self.loop.skip_step(catching_up=True)
+        if self._has_left_epochs and self._main is None and not (loop := self.loop).steps.made:
+            # A pass has batches to spare for only as many no-op steps as the run has made in its epoch.
+            spare = loop.counter_step().done - loop.steps.steps_at(this.epoch * loop.epoch_samples)
+            self._waits_until = self._steps + spare
+            if self._waits_for_main(expected=self._expects_main):
+                loop.skip_step(catching_up=True)
 
     def iteration_began(self) -> None:
         if self._leaving is not None and self._in_trainer():
@@ -288,8 +293,8 @@ class CounterDriver(EpochDriver):
         """Return whether the next step must be a no-op, because the script's counter may be far behind the run."""
         loop = self.loop
         may_wait = expected and not loop.steps.made and self._unproven < PROBATION
-        if self._has_left_epochs:  # a pass has room for only as many no-op steps as the run is ahead in its epoch
-            return may_wait and self._position < loop.counter_step().done
+        if self._has_left_epochs:
+            return may_wait and self._steps < self._waits_until
         has_resumed_here = loop.restored.is_at_save and loop.restored.by_script
         return may_wait and not has_resumed_here and (loop.has_donor or loop.run().progress > 0)
 
