@@ -1,5 +1,6 @@
 """Give a restarted script back what it had made: its files, and the plain data of its loop.
 
+- `epochs` lets the script leave its trained epochs. The other modules make a replay of these epochs harmless.
 - `script_memory` decides when to take a snapshot, and when to put files and data back.
 - `variables` reads and sets the data of a plain loop, and `plain_json` converts it. `model_copy` recognizes
   weights in that data.
