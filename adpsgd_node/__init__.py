@@ -29,10 +29,12 @@ if TYPE_CHECKING:
 
 __all__ = ["Node", "Progress", "ProgressLR", "Result", "epoch_is_skipped", "join"]
 
-# A script that calls `join` under `up` reads its configuration before that call, so this import is the only moment at
-# which to begin watching. `config.py` explains the two variables, but other programs should not have to import it.
+# A script that calls `join` under `up` reads its configuration and opens its logs before that call, so this import is
+# the only moment at which to begin watching. `config.py` explains the two variables, but other programs should not have
+# to import it.
 if "_ADPSGD_SCRIPT_FOLDER" in os.environ and "_ADPSGD_AUTO_OPTIONS" not in os.environ:
     importlib.import_module("adpsgd_node.resume.files.config_files").CONFIG_FILES.watch()
+    importlib.import_module("adpsgd_node.resume.files.file_watch").watch_until_join()
 
 
 def __getattr__(name: str) -> object:

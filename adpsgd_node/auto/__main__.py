@@ -61,8 +61,8 @@ def main() -> None:
     sys.path[:] = [first, *(folder for folder in sys.path if os.path.realpath(folder) != own_folder)]
     follows = is_module or not _calls_join(words[0])
     _watch_imports(run, patches=follows)
+    watch_files(script_folder())
     if follows:
-        watch_files(script_folder())
         children.watch_children()
         rewriting.rewrite_imports()
         rewriting.rewrite_main_files()

@@ -6,6 +6,7 @@ code, so they are replaced as well. An audit hook would see `os.open` too, but P
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import contextlib
 import fcntl
@@ -22,6 +23,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
 
+from adpsgd_node.config import script_folder
 from adpsgd_node.resume.files.aside_file import Change
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
@@ -370,6 +372,13 @@ def watch_files(folder: Path | None) -> None:
     if folder is not None and WATCHED.files is None and _is_first_process(folder, holds=True):
         WATCHED.files = _recovered_files(folder)
     patch(os)
+
+
+def watch_until_join() -> None:
+    """Call `watch_files` for a script that runs without `--auto`, where no code of the node sees how it ends."""
+    watch_files(script_folder())
+    # Python sets this name for an exception that nothing has caught. The daemon then puts the files back.
+    atexit.register(lambda: hasattr(sys, "last_value") or WATCHED.script_succeeded())
 
 
 def files_at_join(folder: Path, *, leads: bool) -> KeptFiles:
