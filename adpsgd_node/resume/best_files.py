@@ -45,6 +45,12 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
     new.stamps = {path: stamps.get(path, []) for path in (*paths_of(new), *list(stamps)[-MAX_STAMPS:])}
 
 
+def note_logs(new: Snapshot, old: Snapshot, logs: Iterable[str]) -> None:
+    """Stamp the logs as they were at the beginning of the snapshot's epoch, to show whether they have that epoch."""
+    for path in logs if new.epoch >= 0 else ():
+        new.stamps[path] = old.stamps.get(path, []) if new.epoch == old.epoch else _stamp(path)
+
+
 class ReplayedBest:
     """Finds the files that a replay has created along with its own best scores, which need them if they stay."""
 

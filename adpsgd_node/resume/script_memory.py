@@ -170,7 +170,7 @@ class ScriptMemory:
         if variables is not None:  # the script may have created further objects, or got a counter
             self.is_watching |= self._snapshots in (2, 8, 64) or variables.data.counters != point.counters
         values = self._of_trainer() if self._of_trainer else variables.capture() if variables else []
-        if values or last.values or changed:
+        if values or last.values or changed or (files.logs and epoch is not None):
             by_epochs = variables is not None and variables.data.by_epochs and point.epoch >= 0
             new = self._last = Snapshot(
                 epoch=max(point.epoch, epoch or 0) if by_epochs else -1,
@@ -182,6 +182,7 @@ class ScriptMemory:
                 files=len(files.record.in_training),
             )
             best_files.note_files(new, last, changed)
+            best_files.note_logs(new, last, files.logs.copy())
             new.texts = variables.texts_in(best_files.paths_of(new)) if variables else {}
             try:
                 write_snapshot(files.folder, new)
@@ -237,6 +238,8 @@ class ScriptMemory:
 
     def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
         snapshot, recent = self._awaited, self._note_replayed_files(files)
+        if skips and point.epoch != self._last.epoch:
+            files.lacks_entry = None  # other nodes have trained on, so the model was not that of the snapshot's epoch
         if snapshot is not None and snapshot.edits != self._host.edits and trains and not point.progress:
             files.accept()  # nothing is left of the earlier experiment's training
             self._last.values, self._awaited = snapshot.values, None
@@ -341,6 +344,13 @@ class ScriptMemory:
         files.removed.update(newer)
         files.end_replay(protect=newer)
         files.changed = dict.fromkeys(newer)
+        if 0 <= snapshot.epoch == point.epoch and not self._is_outside:
+            # A stop after an epoch's last step leaves the rest of that epoch to this start, which has the right model.
+            unchanged, has_logged = (
+                snapshot.stamps.keys() - newer,
+                not all(map(is_model, filter(os.path.exists, newer))),
+            )
+            files.lacks_entry = lambda path: path in unchanged if path in files.earlier else not has_logged
         self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
 
     def _why_no_best(self, files: KeptFiles, snapshot: Snapshot) -> str:

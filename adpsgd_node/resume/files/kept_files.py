@@ -33,6 +33,7 @@ from adpsgd_node.resume.files.open_files import OpenFile, OpenFiles, Use, mapped
 from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles
 from adpsgd_node.system.source_files import is_installed
 
+MAX_LOGS = 32
 MAX_UNLISTED = 8
 """Most models, and most other files, that one start copies because they are older than the record."""
 QUIET_S, MAX_QUIET_WAITS = 0.2, 25
@@ -60,6 +61,8 @@ class KeptFiles:
         self.protected = set(self.earlier)
         self.created: set[str] = set()
         """The new files that the script has written since it joined, while others were protected."""
+        self.logs: set[str] = set()
+        """The first files that the script has appended to, or had open at a snapshot."""
         self.new_folders: set[str] = set()
         """The folders that this start has created, and in which no earlier training has written a file."""
         self.changed: dict[str, None] = {}
@@ -69,6 +72,8 @@ class KeptFiles:
         self.before_access: Callable[[], None] = lambda: None
         """Is called before the script opens or changes a file, while files are protected."""
         self.on_change: Callable[[Change], None] = lambda _: None
+        self.lacks_entry: Callable[[str], bool] | None = None
+        """Returns whether a log lacks the epoch that the script skips, so that the next `put_back` leaves it alone."""
         self._earlier_folders = _folders_of(self.earlier)
         self._is_restart = bool(self.earlier) or not self.record.is_complete
         self._repeats = self._skips = False
@@ -114,6 +119,8 @@ class KeptFiles:
         if writes:
             self.withdrawn.bring_back_folder_of(path)
         with self._lock:
+            if change is Change.APPEND and self.has_joined:
+                self._note_log(path)
             if is_undone:
                 self._recent.add(path)
             elif writes:
@@ -218,6 +225,8 @@ class KeptFiles:
     def flush(self) -> None:
         """Flush the files that the script has open for writing, and record the mapped ones that it has changed."""
         self.open_files.flush()
+        for opened in self.open_files.named():
+            self._note_log(opened.path)
         for path in [path for path, state in self._maps.items() if _state_of_map(path) != state]:
             del self._maps[path]
             self._add(path)
@@ -248,6 +257,9 @@ class KeptFiles:
         if self._skips:
             self._await_writers()
         self._skips = False
+        if self.lacks_entry is not None:
+            self._accept(list(filter(self.lacks_entry, list(self.journal.paths))))
+            self.lacks_entry = None
         paths = self.journal.paths.copy()
         self._undo([path for path in paths if paths[path] is not PathKind.FOLDER and path not in self._results])
 
@@ -258,6 +270,8 @@ class KeptFiles:
 
     def end_replay(self, *, keep: Iterable[str] = (), protect: Iterable[str] = ()) -> None:
         """Undo all changes. keep: created files that stay. protect: the only files that are protected from here on."""
+        if self.lacks_entry is not None:
+            self.put_back()
         if self._skips or self._repeats:
             self._await_writers()
         self._repeats = self._skips = False
@@ -345,6 +359,10 @@ class KeptFiles:
                 f"the script overwrites {path}. Its best score and its history have begun again, as this run began "
                 f"under a version that did not store them. {outcome}"
             )
+
+    def _note_log(self, path: str) -> None:
+        if len(self.logs) < MAX_LOGS:
+            self.logs.add(path)
 
     def _add(self, path: str) -> None:
         try:

@@ -193,6 +193,23 @@ def test_after_a_kill_only_a_log_shows_the_epochs_that_are_trained_again(desk: D
     assert not desk.warnings
 
 
+@pytest.mark.parametrize("has_logged", [False, True])
+def test_the_epoch_at_whose_end_the_script_has_stopped_is_logged_once(desk: Desk, has_logged: bool) -> None:
+    source = "log = open('open log', 'w', 1)\nfor at in range(4):\n    one_epoch()\n    print(validate(), file=log)\n"
+    source += "    write('log', validate(), 'a')\n"
+    desk.start(source + "    if at == 2: raise KeyboardInterrupt", stop=999 if has_logged else 30)
+    desk.start(source + "log.close()", before=30)
+    assert files() == dict.fromkeys(("log", "open log"), "2.5\n1.5\n0.5\n1.5\n")
+
+
+def test_a_checkpoint_that_the_user_has_deleted_does_not_come_back(desk: Desk) -> None:
+    source = "for at in range(4):\n    one_epoch()\n    torch.save(validate(), f'{at}.pt')"
+    desk.start(source, stop=35)
+    os.remove("0.pt")
+    desk.start(source, before=35)
+    assert (files(), desk.warnings) == ({"1.pt": 1.5, "2.pt": 0.5, "3.pt": 1.5}, [])
+
+
 def test_epochs_that_other_nodes_have_trained_get_an_entry_and_use_up_no_patience(desk: Desk) -> None:
     source = "watch, losses = Watcher(), []\nfor at in range(30):\n    one_epoch()\n    losses.append(validate())\n"
     source += "    watch(losses[-1])\n    if watch.over: break\nnote(losses)"
