@@ -40,7 +40,7 @@ from adpsgd_node.resume.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from adpsgd_node.resume.variables import LoopVariables, have_changed
+from adpsgd_node.resume.variables import TOGETHER, LoopVariables, have_changed
 from adpsgd_node.source.loop_code import OuterLoop
 from adpsgd_node.source.loop_data import LoopData, Role, Variable
 
@@ -108,6 +108,7 @@ class ScriptMemory:
         """Whether the script has yet to reach the fourth stage."""
         self._is_outside = self._has_finished = self._has_stepped = self._skips = False
         """`_is_outside`: whether the script has left its loop since its last step."""
+        self._has_left_epochs = False
         self._unsure: Snapshot | None = None
         """The restored snapshot, if a file of a score is newer than that score."""
         self._replayed_best = best_files.ReplayedBest()
@@ -283,13 +284,23 @@ class ScriptMemory:
     def why_replay(self) -> str:
         """Return why the script must measure its best score again, by replaying its epochs; empty if it need not."""
         snapshot, files = self._awaited, self._files
-        why = self._why_no_best(files, snapshot) if snapshot is not None and files is not None else ""
-        return why and f"its best score cannot be restored ({why})"
+        if snapshot is None or files is None:
+            return ""
+        if why := self._why_no_best(files, snapshot):
+            return f"its best score cannot be restored ({why})"
+        # A folder that is named after the start may come from a library, so that only the next save would show it.
+        folders = {folder for path in best_files.paths_of(snapshot) for folder in Path(path).parents}
+        parents = {str(folder.parent) for folder in folders.difference(files.folder.resolve().parents)}
+        new = [path for path in files.new_folders if os.path.dirname(path) in parents and os.path.isdir(path)]
+        return f"it may save its best model in the new folder {min(new)}" if new else ""
 
     def leave_epoch(self) -> None:
         """Note that the script leaves a trained epoch. The code before its next pass still runs, and may write."""
+        is_first, self._has_left_epochs = not self._has_left_epochs, True
         self._has_stepped, self._patience = True, {}
         if self._files is not None and self._is_catching_up:
+            if is_first:  # that code may read a file that the script has begun again before its loop
+                self._files.put_back()
             self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def counter_moved(self) -> None:
@@ -332,7 +343,7 @@ class ScriptMemory:
         chosen = [one for one in snapshot.values if not one.lost and (is_whole or one.role == Role.HISTORY.value)]
         chosen = [one for one in chosen if one.is_of_best or not (is_ahead and one.name in present)]
         failed = variables.restore(chosen, is_edited=why == EDITED)
-        self._report_values(snapshot, [one for one in chosen if one not in failed], failed)
+        self._report_values(snapshot, chosen, failed)
         why = why or next((f"`{one.name}` cannot be set" for one in failed if one.role == Role.SCORE.value), "")
         if why or not is_whole:
             if why and not knows_best:
@@ -461,14 +472,21 @@ class ScriptMemory:
             + (remedy or "To keep a best model through a restart, save it to a fixed path, and load it from there")
         )
 
-    def _report_values(self, snapshot: Snapshot, restored: list[Value], failed: list[Value]) -> None:
+    def _report_values(self, snapshot: Snapshot, chosen: list[Value], failed: list[Value]) -> None:
+        restored = [value for value in chosen if all(value.place != other.place for other in failed)]
         if restored and self._host.leads:
             self._host.inform(
                 f"the script has its files back, and {', '.join(dict.fromkeys(one.name for one in restored))}"
             )
-        lost = [one for one in snapshot.values if one.role == Role.HISTORY.value and (one.lost or one in failed)]
-        if lost:
-            reasons = ", ".join(f"`{one.name}` {one.lost or 'has another form than before'}" for one in lost)
+        if failed:
+            reasons = "; ".join(f"`{value.name}` {value.lost}" for value in failed)
+            self._warn(
+                f"some variables of the script are those of its replay, not those from before its restart: {reasons}. "
+                "To keep them, let the script save a checkpoint of its own, and resume from it"
+            )
+        lost = [value for value in snapshot.values if value.lost and not value.is_of_best]
+        if lost and not self._has_left_epochs:  # the record of the epochs has room for longer histories
+            reasons = ", ".join(f"`{value.name}` {value.lost}" for value in lost)
             self._warn(
                 f"the script's entries from before its restart are not restored: {reasons}. The node keeps up to "
                 f"{MAX_DATA_BYTES >> 20} MiB of numbers, texts, lists and dicts; append other entries to a file"
@@ -492,7 +510,8 @@ class ScriptMemory:
 
 
 def _lost_best(snapshot: Snapshot) -> Value | None:
-    return next((one for one in snapshot.values if one.lost and one.is_of_best), None)
+    lost = (value for value in snapshot.values if value.lost and value.is_of_best)
+    return min(lost, key=lambda value: value.lost.startswith(TOGETHER), default=None)  # the cause comes first
 
 
 def _process() -> str:

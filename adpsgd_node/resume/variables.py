@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import time
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -16,9 +18,10 @@ from adpsgd_node.resume.model_copy import has_weight, weight_shapes
 from adpsgd_node.resume.plain_json import Encoder, ModelAliasError, NotPlainError, decode
 from adpsgd_node.resume.snapshot import MAX_DATA_BYTES, Value
 from adpsgd_node.source.loop_data import CONTAINERS, LoopData, Role, Variable
-from adpsgd_node.source.places import Places
+from adpsgd_node.source.places import Place, Places
 from adpsgd_node.source.values import UNKNOWN
 
+TOGETHER = "changes together with"
 SET_UP_S = 3600.0
 """How long before it joins a script may have read a clock."""
 LEAST_CLOCK_S = 10.0
@@ -38,10 +41,11 @@ class LoopVariables:
         found.sort(key=lambda each: (each[0].role is not Role.SCORE, _length(each[1])))
         plain = (one for one in self._model.parameters() if type(one) is torch.nn.Parameter)
         weights = {one.data_ptr() for one in plain} if found else set()
-        values, room, lost_lengths = list[tuple[Value, int]](), MAX_DATA_BYTES, set[int]()
+        values, room, lost = list[tuple[Value, object]](), MAX_DATA_BYTES, dict[object, str]()
         for variable, present in found:
             value = Value(place=list(variable.place), role=variable.role.value, in_place=variable.in_place)
-            length = _length(present) if variable.in_step and variable.role is Role.HISTORY else 0
+            # The script may plot one history over another of the same length, or look its entries up there.
+            group = _length(present) if variable.role is Role.HISTORY else variable.group
             encoder = Encoder(room, weights)
             try:
                 value.data, room = encoder.encode(present), encoder.room_bytes
@@ -49,32 +53,46 @@ class LoopVariables:
             except ModelAliasError:
                 continue
             except NotPlainError as error:
+                if not isinstance(present, torch.nn.Module) or self._is_model(present):  # else it is the run's model
+                    lost[group] = value.name
                 if not self._is_missed(variable, present):
                     continue
                 value.lost = str(error)
-                lost_lengths.add(length)
-            values.append((value, length))
-        for value, length in values:  # the script may plot one list over the other
-            if length and length in lost_lengths and not value.lost:
-                value.data, value.lost = None, "goes with a list that cannot be kept"
+            values.append((value, group))
+        for value, group in values:
+            if group and group in lost and not value.lost and value.role != Role.SCORE.value:
+                value.data, value.lost = None, f"{TOGETHER} `{lost[group]}`, which cannot be kept"
         return [value for value, _ in values]
 
     def restore(self, values: Iterable[Value], *, is_edited: bool = False) -> list[Value]:
-        """Set the script's variables, and return the values for which that has failed."""
-        places, device, failed = Places(), next(self._model.parameters()).device, []
-        for value in values:
+        """Set the script's variables, and return the values that stay as they are, each with its reason in `lost`.
+
+        Variables that change together are set together or not at all, and so are all that go with a score.
+        """
+        places, device = Places(), next(self._model.parameters()).device
+        known = {variable.place: variable for variable, _ in self.data.variables(places)}
+        present = {tuple(value.place): value.data for value in self.capture() if not value.lost}
+        # A variable that is right already keeps its object, to which other variables may refer.
+        due = [value for value in values if present.get(tuple(value.place), UNKNOWN) != value.data]
+        due = [value for value in due if value.place[-1] not in self.data.counters]
+        stored, groups, blocked = dict[Place, Any](), dict[Place, list[object]](), dict[object, str]()
+        for value in due:
+            variable = known.get(place := tuple(value.place))
+            groups[place] = [(variable and variable.group) or place, *[Role.SCORE] * value.is_of_best]
+            with contextlib.suppress(ValueError):
+                stored[place] = decode(value.data, device)
+            is_other = place not in stored or (is_edited and not _are_alike(stored[place], places.get(place)))
+            if is_other or places.get(place[:-1]) is UNKNOWN:
+                blocked |= dict.fromkeys(groups[place], f"`{value.name}` has another form than before")
+            elif variable is not None and variable.guards:
+                blocked[variable.group] = f"`{value.name}` stands for a change that the replay has not made alike"
+        failed = []
+        for value in due:
             place = tuple(value.place)
-            try:
-                stored, present = decode(value.data, device), places.get(place)
-            except ValueError:
-                failed.append(value)
-                continue
-            # A flag may stand for something that this process has not done, such as unfreezing a layer.
-            if stored is True or place[-1] in self.data.counters:
-                continue
-            is_other = is_edited and not _are_alike(stored, present)
-            if is_other or not ((value.in_place and _fill(present, stored)) or places.set(place, stored)):
-                failed.append(value)
+            if why := next((blocked[group] for group in groups[place] if group in blocked), ""):
+                failed.append(replace(value, lost=f"is left as it is, as {why}"))
+            elif not ((value.in_place and _fill(places.get(place), stored[place])) or places.set(place, stored[place])):
+                failed.append(replace(value, lost="cannot be set"))
         return failed
 
     def texts_in(self, paths: list[str]) -> dict[str, str]:
@@ -109,10 +127,10 @@ class LoopVariables:
         return not (variable.in_step and variable.role in (Role.HISTORY, Role.OTHER) and _has_arrays(value))
 
     def _is_missed(self, variable: Variable, value: Any) -> bool:
-        """Return whether the user must hear that a value cannot be kept: it is a history, a score or a best model."""
+        """Return whether the user must hear that a value cannot be kept: it is a history, or goes with a score."""
         if variable.role is not Role.DECIDED:
             return variable.role is not Role.OTHER and (_length(value) > 0 or type(value).__name__ == "DataFrame")
-        return self._is_model(value)
+        return self._is_model(value) or not (callable(value) or isinstance(value, torch.optim.Optimizer))
 
     def _is_model(self, value: Any) -> bool:
         """Return whether a value is a copy of the model or of its weights."""

@@ -23,12 +23,13 @@ from typing import Any
 
 from adpsgd_node.source.loop_code import Code, LoopCode
 from adpsgd_node.source.places import Place, Places
-from adpsgd_node.source.syntax import called_name, function_at
+from adpsgd_node.source.syntax import called_name, function_at, key_of, walk
 from adpsgd_node.source.updates import How, Update, cleared_in, names_in, nodes_of, variable_of
 from adpsgd_node.system.source_files import is_installed
 
 CONTAINERS = (list, dict, set, deque)
 _IN_PLACE = (How.ADD, How.SET_ITEM, How.REMOVE)
+_OUTPUT = frozenset({"print", "debug", "info", "warning", "log", "write", "save", "append"})
 
 _Found = list[tuple[Code, Update]]
 
@@ -55,6 +56,10 @@ class Variable:
     reads_clock: bool
     counts: int
     """1 or -1 for a count of validations without an improvement, by its direction; else 0."""
+    group: str
+    """Names the one branch or statement that changes the variable, along with others; empty if there are several."""
+    guards: bool
+    """Whether the variable keeps a branch from running again, which does more than to set plain variables."""
 
 
 class LoopData:
@@ -168,6 +173,11 @@ class LoopData:
         if (role := self._role(found, is_container=is_container, in_step=in_step, is_reset=bool(resets))) is None:
             return None
         counts = _direction(found) or _direction(self._updates[place[-1]])
+        groups = {
+            key_of(code.module, update.branch) if update.branch else f"{code.module}:{update.line}"
+            for code, update in found
+        }
+        tested = (update.branch for _, update in found if update.branch and update.name in update.conditions)
         return Variable(
             place=place,
             role=role,
@@ -175,7 +185,28 @@ class LoopData:
             in_step=in_step,
             reads_clock=any(one.reads_clock for _, one in found),
             counts=counts if role is not Role.OTHER else 0,
+            group=min(groups) if len(groups) == 1 else "",
+            guards=role is not Role.SCORE
+            and len(groups) == 1
+            and any(self._has_effect(branch.body) for branch in tested),
         )
+
+    def _has_effect(self, statements: list[ast.stmt], depth: int = 0) -> bool:
+        """Return whether statements may change more than variables, parameter groups and files, as by unfreezing."""
+        for node in walk(statements):
+            if (
+                isinstance(node, ast.Attribute)
+                and isinstance(node.ctx, ast.Store)
+                and ast.unparse(node.value) != "self"
+            ):
+                return True
+            if isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):
+                if (name := called_name(call)) in _OUTPUT:
+                    continue
+                own = [function_at(code.code) for code in self._code.codes if code.called_as == name and depth < 3]
+                if not own or any(not function or self._has_effect(function.body, depth + 1) for function in own):
+                    return True
+        return False
 
     def _is_decided(self, found: tuple[Code, Update]) -> bool:
         """Return whether a score decides on an update, apart from the result of a call that is used at once."""
