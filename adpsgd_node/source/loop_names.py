@@ -41,6 +41,9 @@ class LoopNames:
                 written.update([name for source in self._sources(scope) for name in _names_of(source)])
         self.written = {name.lstrip(".") for scope in scopes for name in self._written[scope] - _own_names(scope)}
         """The objects that may be changed in place. `OWNER.data` stands for an attribute with a name of `_VIEWS`."""
+        stored = (node for scope in scopes for node in walk(scope.body) if isinstance(node, ast.Attribute))
+        self.assigned = {node.attr for node in stored if isinstance(node.ctx, ast.Store)}
+        """The attributes that the loop may assign, of whatever object."""
         updates = Updates([loop], file)
         deciding = set[str]().union(*updates.exits.values())
         self.time_limits = {update.name for update in updates.updates if update.reads_clock} & deciding

@@ -136,7 +136,10 @@ class EpochLeaving:
         if not stack.loops or (outer := stack.loops[0]).key not in LEAVABLE:
             return "its loop over epochs is not in the project's own code"
         if self._reach is None or SCRIPT.epoch_loop != outer.key:
-            self._reach, SCRIPT.epoch_loop = self._reach_of(outer), outer.key
+            try:
+                self._reach, SCRIPT.epoch_loop = self._reach_of(outer), outer.key
+            except RecursionError:
+                return "its source is nested too deeply"
         self._reach = replace(self._reach, frame=outer.running.frame)
         for running in stack.frames[stack.frames.index(outer.running) :]:
             for node in _catching(outer.node if running is outer.running else running.scope.node):
@@ -148,7 +151,7 @@ class EpochLeaving:
         frame, scope = outer.running.frame, outer.running.scope
         names = LoopNames(outer.node, scope.file, SOURCES)
         dead = dead_variables(outer.node, scope.node.body, frame.f_code)
-        return Reach(frame=frame, dead=dead, names=names, viewer=Viewer(names.mentioned), in_checkpoints=self._saved)
+        return Reach(frame=frame, dead=dead, names=names, viewer=Viewer(names), in_checkpoints=self._saved)
 
     def _start(self, stack: Stack) -> str:
         """Return a digest of the settings that the script may have changed without an edit, as by its environment."""

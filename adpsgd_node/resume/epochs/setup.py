@@ -10,7 +10,6 @@ A *path* names an object by the fields that lead to it, so that the next start f
 from __future__ import annotations
 
 import datetime
-import dis
 import signal
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -134,12 +133,15 @@ class Setup:
     def changes(self) -> list[Any]:
         """Return what has changed in these objects, as JSON for `apply`. Raises `UnrepeatableError`."""
         saved, changes = self._reach.in_checkpoints(), []
-        encoder, of_process = _SharingEncoder(self, saved), self._reach.names.time_limits | _set_by_signals()
+        encoder, of_signals = _SharingEncoder(self, saved), _in_signal_handlers()
         for seen in self._seen.values():
             self._check_readable(seen, saved)
             for action, key, value in self._changes_of(seen, saved):
                 name = name_of((*seen.path, key))
-                if name.rpartition(".")[2] in of_process:
+                # A request to stop, and the time toward a limit, would end the next start at once.
+                last = name.rpartition(".")[2]
+                is_request = value is True or (type(value) is int and seen.view.fields.get(key, 0) is None)
+                if last in self._reach.names.time_limits or (is_request and last in of_signals):
                     continue
                 try:
                     changes.append([seen.path, action, key, encoder.encode(value)])
@@ -276,10 +278,9 @@ def _clocks() -> tuple[float, float]:
     return time.time(), time.monotonic()
 
 
-def _set_by_signals() -> set[str]:
-    """Return the names that the script's signal handlers assign. A request to stop is only for the present start."""
+def _in_signal_handlers() -> set[object]:
+    """Return the names and keys that the script's signal handlers use."""
     handlers = map(signal.getsignal, (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP))
     codes = [handler.__code__ for handler in handlers if hasattr(handler, "__code__")]
     codes = [code for code in codes if code.co_filename in SOURCES]
-    stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
-    return {step.argval for code in codes for step in dis.get_instructions(code) if step.opname in stores}
+    return {name for code in codes for name in (*code.co_names, *code.co_freevars, *code.co_consts)}

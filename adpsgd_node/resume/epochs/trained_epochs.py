@@ -31,7 +31,7 @@ from adpsgd_node.resume.epochs import content, setup
 from adpsgd_node.resume.epochs.record import MAX_RECORD_BYTES, Epoch, EpochRecord, ReplayError
 from adpsgd_node.resume.epochs.setup import Finder, Reach, Setup, UnrepeatableError
 
-FREE_S, SHARE = 5.0, 0.02
+FREE_S, SHARE = 2.0, 0.02
 """Processor seconds that the comparisons may take, and the part of the script's time beyond these."""
 
 

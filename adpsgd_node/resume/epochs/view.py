@@ -16,11 +16,12 @@ import numbers
 import os
 import re
 import sys
+import threading
 import types
 import weakref
 import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any
@@ -31,6 +32,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.resume.epochs import content
 from adpsgd_node.source.frames import local_variables
+from adpsgd_node.source.loop_names import LoopNames
 from adpsgd_node.source.places import set_local
 from adpsgd_node.source.syntax import SOURCES
 
@@ -45,7 +47,7 @@ MAX_CHILDREN = 128
 """Most objects in one container that are read in turn. Of more, as in a list of samples, only the last few are."""
 
 _BASIC = frozenset({*sys.stdlib_module_names, "torch", "numpy", "pandas", "accelerate"})
-"""Libraries whose global variables are not read; `Process` has those that matter."""
+"""Libraries whose global variables are compared only if the loop assigns them. `Process` has their settings."""
 _VALUES = (
     *(type(None), numbers.Number, np.generic, str, bytes, range, slice, frozenset, enum.Enum, PurePath, re.Pattern),
     *(datetime.date, datetime.timedelta, torch.dtype, torch.device, np.dtype, types.CodeType),
@@ -97,9 +99,9 @@ def is_value(kind: type) -> bool:
 class Viewer:
     """Makes the views for one loop."""
 
-    def __init__(self, mentioned: Collection[str]) -> None:
-        """mentioned: the names in the loop's code, by which it may reach the objects of a library."""
-        self._mentioned = mentioned
+    def __init__(self, names: LoopNames) -> None:
+        """names: those in the loop's code, by which it may reach the objects of a library."""
+        self._mentioned, self._assigned = sorted(names.mentioned), sorted(names.assigned)
         self._by_class: dict[type, Callable[[Any], View]] = {}
 
     def __call__(self, thing: Any) -> View:
@@ -109,6 +111,8 @@ class Viewer:
 
     def _choose(self, kind: type) -> Callable[[Any], View]:
         modules = [str(base.__module__) for base in kind.__mro__]
+        if issubclass(kind, threading.local | threading.Event):
+            return lambda thing: View(dict(vars(thing).items()), Access.COMPARE)
         if not issubclass(kind, torch.Tensor | torch.nn.Module) and any(map(_is_unread, modules)):
             return lambda _: View(_process_settings() if kind is Process else {}, Access.COMPARE)
         if modules[0].startswith("accelerate."):
@@ -164,17 +168,22 @@ class Viewer:
     def _variables(self, variables: Mapping[str, Any], module: Mapping[str, Any]) -> View:
         """Return the view of a module's or a class's variables. Of a library, only those of plain data are compared."""
         name = str(module.get("__name__"))
-        is_own = name == "__main__" or module.get("__file__") in SOURCES
-        if not is_own and (name.partition(".")[0] in _BASIC or _is_unread(name)):
-            return View(_only(variables, ["environ"]), Access.COMPARE)
-        public: dict[Key, Any] = {key: value for key, value in variables.items() if not key.startswith("__")}
-        if is_own:
-            return View(public)
-        fields = {key: value for key, value in public.items() if is_value(type(value))}
-        # The objects in a library's containers would lead to all of the library.
-        fields |= {key: _shallow(value) for key, value in public.items() if type(value) in (dict, list, set)}
-        used = [(key, value) for key, value in public.items() if key in self._mentioned and key not in fields]
-        return View(fields, Access.COMPARE, children=used)
+        if name == "__main__" or module.get("__file__") in SOURCES:
+            return View(_public(variables))
+        fields, used = _only(variables, self._assigned), _only(variables, self._mentioned).items()
+        if name.partition(".")[0] in _BASIC or _is_unread(name):
+            owners = [item for item in used if issubclass(type(item[1]), type | types.ModuleType | type(os.environ))]
+            return View(fields, Access.COMPARE, children=owners)
+        for key, value in _public(variables).items():
+            if is_value(type(value)):
+                fields[key] = value
+            elif type(value) in (dict, list, set):  # the objects in there would lead to all of the library
+                fields[key] = _shallow(value)
+        return View(fields, Access.COMPARE, children=[item for item in used if item[0] not in fields])
+
+
+def _public(variables: Mapping[str, Any]) -> dict[Key, Any]:
+    return {name: value for name, value in variables.items() if not name.startswith("__")}
 
 
 def _is_unread(module: str) -> bool:

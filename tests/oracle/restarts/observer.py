@@ -6,15 +6,15 @@ The trial can thus stop the script, or read its files, at an exact point, howeve
 from __future__ import annotations
 
 import json
+import logging
 import os
 import socket
-import threading
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-# A node does not read thread-local data, so the observer has no influence on which epochs are replayed.
-_own = threading.local()
+# A node reads no object of `logging`, so the observer has no influence on which epochs are replayed.
+_own = logging.Filter()
 
 
 def connect(path: str) -> int:
