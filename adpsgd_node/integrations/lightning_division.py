@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from adpsgd_node.integrations.divided import Accumulation, StepLimit
+from adpsgd_node.integrations.divided import Accumulation, StepCheck, StepLimit
 from adpsgd_node.integrations.lightning_package import callbacks_of
+from adpsgd_node.source.gradient_hooks import change_of_gradient
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
@@ -24,6 +25,15 @@ _INTERNALS = (
     "epoch_loop.automatic_optimization.optim_progress.optimizer.step.current.completed",
 )
 """What dividing needs of a Trainer's `fit_loop`."""
+_HOOKS = (
+    "training_step",
+    "backward",
+    "on_after_backward",
+    "on_before_optimizer_step",
+    "configure_gradient_clipping",
+    "optimizer_step",
+)
+"""The methods of a module or callback that may change the gradient before the optimizer uses it."""
 
 
 class DividedFit:
@@ -33,6 +43,7 @@ class DividedFit:
         """Offer the Trainer's accumulation to the run."""
         self._trainer, self._loop = trainer, loop
         self._optimization = trainer.fit_loop.epoch_loop.automatic_optimization
+        self._check = StepCheck(loop)
         self._limit = StepLimit(loop, trainer.global_step)
         self._begins_step, self._was_divided = True, False
         self._weight = 1.0
@@ -49,6 +60,7 @@ class DividedFit:
         trainer, run = self._trainer, plain_type(self._optimization).run
         if self._begins_step or not index:
             self._begin_step(index)
+        self._check.before_micro_batch()
         before, weight = trainer.global_step, self._weight
         if weight == 1:
             outputs = run(self._optimization, optimizer, index, *given)
@@ -67,7 +79,7 @@ class DividedFit:
             return
         if division.whole not in (0, whole):
             division.decline("the script changes accumulate_grad_batches while it trains")
-        part = division.next_step() or whole
+        part = self._check.next_part() or whole
         self._was_divided |= part < whole
         self._weight = whole / min(part, trainer.num_training_batches - index) if part < whole else 1.0
         if self._was_divided:
@@ -91,6 +103,8 @@ def divide_fit(trainer: Any, loop: Loop) -> DividedFit | None:
             loop.division.decline(f"{type(trainer.strategy).__name__} counts the micro-batches itself")
         elif lacking := first_lacking(trainer.fit_loop, *_INTERNALS):
             loop.division.decline(lacking)
+        elif change := change_of_gradient([trainer.lightning_module, *trainer.callbacks], _HOOKS):
+            loop.division.decline(change)
         else:
             return DividedFit(trainer, loop)
     return None

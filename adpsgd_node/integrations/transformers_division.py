@@ -16,7 +16,8 @@ from typing import Any
 
 from transformers.trainer import Trainer
 
-from adpsgd_node.integrations.divided import Accumulation, StepLimit
+from adpsgd_node.integrations.divided import Accumulation, StepCheck, StepLimit
+from adpsgd_node.source.gradient_hooks import change_of_gradient
 from adpsgd_node.system.library_names import first_lacking, lacks
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
@@ -61,6 +62,7 @@ class DividedTrainer:
         self._trainer, self._division, self._after_uncounted = trainer, loop.division, after_uncounted
         self._plain, self._plain_handler = plain_type(trainer), plain_type(trainer.callback_handler)
         self._whole: int = trainer.args.gradient_accumulation_steps
+        self._check = StepCheck(loop)
         self._limit = StepLimit(loop, trainer.state.global_step)
         self._fetched = 0
         """The micro-batches that the epoch has had so far."""
@@ -122,7 +124,7 @@ class DividedTrainer:
         whole = int(number)
         if division.whole not in (0, whole):
             division.decline(f"the script changes {_NUMBER} while it trains")
-        part = division.next_step() or whole
+        part = self._check.next_part() or whole
         fetched = list(itertools.islice(batches, count := min(part, self._epoch_batches - first)))
         entries = _entries(fetched)
         samples, items = self._plain.get_batch_samples(trainer, iter(fetched), count, *given)
@@ -140,6 +142,7 @@ class DividedTrainer:
         return samples, items
 
     def _training_step(self, *given: Any, **named: Any) -> Any:
+        self._check.before_micro_batch()
         if self._weight == 1:
             return self._plain.training_step(self._trainer, *given, **named)
         self._trainer.current_gradient_accumulation_steps = self._whole
@@ -210,7 +213,8 @@ def _obstacle(trainer: Any, loop: Loop) -> str:
     for method in _methods_of_step(kind):
         if method.__module__ != Trainer.__module__ and _does_more_than_divide(method):
             return f"{method.__qualname__} uses {_NUMBER} for more than dividing by it"
-    return ""
+    hooks = ("training_step", "compute_loss", "on_substep_end", "on_pre_optimizer_step")
+    return change_of_gradient([trainer, *trainer.callback_handler.callbacks], hooks)
 
 
 def _entries(batches: list[Any]) -> set[Any]:

@@ -81,8 +81,8 @@ def judge(file: str, key: str, number: int, counters: Collection[str]) -> Verdic
     try:
         trace = trace_step(running_frames()[::-1], candidate)
         return trace and _Rules(trace, candidate, uses, file, number, counters).verdict()
-    except (RecursionError, SyntaxError):  # both for deep nesting
-        return Verdict(obstacle=Obstacle(file, candidate.region.lineno, "is nested too deeply for --auto to read"))
+    except Exception as error:  # as for deep nesting, or from a foreign object. Whole steps are always right
+        return Verdict(obstacle=Obstacle(file, candidate.region.lineno, f"cannot be read by --auto ({error!r:.100})"))
 
 
 @functools.cache
@@ -196,6 +196,12 @@ class _Rules:
     def _position(self) -> Iterator[Obstacle]:
         for node in self._uses.other_uses_of_position():
             yield Obstacle(self._file, node.lineno, "depends on the position of a micro-batch in its step")
+        # A faster node, or one with extra samples, makes more steps in an epoch than the script's table has entries.
+        keys = set(reachable(self._trace.indices, lambda value: () if is_modulo(self._node(value)) else value.inputs()))
+        for use in self._uses.indices:
+            values = () if use.modulo or use.wanted else keys.intersection(self._trace.values[use.operand])
+            if not all(self._follows_run(start) or self._restarts(start) for start in _starts(values)):
+                yield Obstacle(self._file, use.operand.lineno, "looks something up by the index of its micro-batches")
         adjusted = {use.modulo for use in self._uses.indices}
         for value, (file, node) in self._trace.origins.items():
             is_other = value.term and is_modulo(node) and node not in adjusted and self._modulus(node) == self._number
@@ -243,8 +249,7 @@ class _Rules:
         """Return what a variable from before the micro-batch is, unless the list allows it."""
         changes = self._changes[start.key]
         each = [store for store in changes if not self._is_at_step(store)]
-        follows_run = any(key_of(store.file, store.node) in self._counters for store in each)
-        is_counter = follows_run and type(start.present) is int
+        is_counter = each and self._follows_run(start) and type(start.present) is int
         if start.key is self._candidate.mark or (each and start.key in self._indices) or is_counter:
             return "the position of a micro-batch"
         if start.key in self._trace.header:
@@ -262,6 +267,9 @@ class _Rules:
         is_source = issubclass(type(start.present), Iterator) or (picks and type(start.present) is int)
         is_fixed = is_gradient and (is_module(start.present) or optimizer_in(start.present) is not None)
         return "" if is_source or is_fixed or not building else "a value that advances with each micro-batch"
+
+    def _follows_run(self, start: Start) -> bool:
+        return any(key_of(store.file, store.node) in self._counters for store in self._changes[start.key])
 
     def _restarts(self, start: Start) -> bool:
         return start.key in self._trace.restarted or any(map(self._is_at_step, self._changes[start.key]))

@@ -459,7 +459,9 @@ class StepTrace(Trace):
             return result
         if called.known is enumerate or called.known is zip:
             return self._by_builtin(node, called, owner, given) or Value()
-        inputs = [called, *(held for part in (owner, *arguments) for held in self._held(part))]
+        # A method of torch, such as `parameters`, does not see the attributes that the script's model has added.
+        seen = arguments if is_method and is_module(owner.known) and name != "forward" else [owner, *arguments]
+        inputs = [called, owner, *(held for part in seen for held in self._held(part))]
         result = self._by_library(called, owner, given, named)
         if result.known is UNKNOWN or any(part.known is UNKNOWN for part in inputs):
             result = Value(term=result.term, data=inputs, is_opaque=result.is_opaque)

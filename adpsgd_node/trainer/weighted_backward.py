@@ -11,6 +11,7 @@ inputs thus stay the script's own, and a backward pass that continues from one o
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -24,6 +25,10 @@ from adpsgd_node.trainer.model.sharded import is_sharded
 _weighted: set[Any] = set()
 """The accumulators that have a hook at present. Reentrant checkpointing runs one backward pass inside another, and
 both may reach the same parameter."""
+_awaited: set[int] = set()
+"""The ids of the parameters that had no gradient when the backward pass began, and have got none from autograd."""
+UNWEIGHTED: list[str] = []
+"""Says why a gradient has missed its weight, until the code that divides the steps has taken note."""
 
 
 def backward_with(
@@ -39,19 +44,30 @@ def backward_with(
     # FSDP computes with gathered copies of the parameters, which no optimizer has.
     has_copies = any(map(is_sharded, trained.values()))
 
-    def weigh(gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
+    # With several ranks, the all-reduce also sets the gradients of parameters that only another rank has used.
+    is_checked = not _weighted and not (torch.distributed.is_available() and torch.distributed.is_initialized())
+    if is_checked:
+        _awaited.update(key for key, parameter in trained.items() if parameter.grad is None)
+
+    def weigh(key: int, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
+        if gradients[0] is not None:
+            _awaited.discard(key)
         return tuple(None if gradient is None else gradient * weight for gradient in gradients)
 
     roots = [tensors] if isinstance(tensors, Tensor | GradientEdge) else list(tensors)
     hooks = {
-        accumulator: accumulator.register_prehook(weigh)
+        accumulator: accumulator.register_prehook(functools.partial(weigh, id(accumulator.variable)))
         for accumulator in _accumulators(roots) - _weighted
         if id(accumulator.variable) in trained or (has_copies and isinstance(accumulator.variable, torch.nn.Parameter))
     }
     _weighted.update(hooks)
     try:
         backward(roots, *given, **named)
+        if is_checked and any(trained[key].grad is not None for key in _awaited):
+            UNWEIGHTED[:] = ["a hook or a function of autograd writes a parameter's gradient itself"]
     finally:
+        if is_checked:
+            _awaited.clear()
         _weighted.difference_update(hooks)
         for hook in hooks.values():
             hook.remove()

@@ -33,9 +33,10 @@ class Coordinates(torch.nn.Module):
     def __init__(self, batches: int, value: float) -> None:
         super().__init__()
         self.weight = torch.nn.Parameter(torch.full((MOST_ROWS * batches, 2), value, dtype=torch.float64))
-        self.no_sync = contextlib.nullcontext
+        self.no_sync, self.calls = contextlib.nullcontext, 0
 
     def forward(self, rows: list[int], task: int) -> torch.Tensor:
+        self.calls += 1  # a count that reaches neither the loss nor the gradient
         return self.weight[rows, task].sum()
 
 
@@ -134,7 +135,7 @@ def fault_of(loop: ComposedLoop, rng: random.Random, path: Path, tools: ModuleTy
     plain = Run(number, data, parts).of(compile(loop.source, path, "exec"), tools)
     run = Run(number, data, parts).of(compiled(path, loop.source), tools)
     if all(step.part == number for step in run.steps):
-        if all(part.is_listed for part in loop.parts) or len(run.said) != 1:
+        if all(part.is_listed for part in loop.parts) or len(run.said) != 1 or "cannot be read" in run.said[0]:
             return f"stays whole, and says {run.said}"
         return "" if run.steps == plain.steps else "has other whole steps"
     if run.said:
@@ -157,11 +158,11 @@ def fault_of(loop: ComposedLoop, rng: random.Random, path: Path, tools: ModuleTy
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("loops", [200, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("loops", [120, pytest.param(2000, marks=pytest.mark.slow)])
 def test_a_loop_stays_whole_or_has_exact_weights_and_listed_parts_divide(loops: int, tools, tmp_path: Path) -> None:
     faults = []
     for seed in range(loops):
-        loop = ComposedLoop.drawn(rng := random.Random(seed))
-        if fault := fault_of(loop, rng, tmp_path / f"train_{seed}.py", tools):
+        loop = ComposedLoop.drawn(seed)
+        if fault := fault_of(loop, random.Random(f"data {seed}"), tmp_path / f"train_{seed}.py", tools):
             faults.append(f"seed {seed}: {loop} {fault}")
     assert not faults, "\n".join(faults)

@@ -230,8 +230,16 @@ class ComposedLoop:
     in_function: bool
 
     @classmethod
-    def drawn(cls, rng: random.Random) -> ComposedLoop:
-        """Draw a loop. At most one of its parts is not listed, so that no such part hides another."""
+    def drawn(cls, seed: int) -> ComposedLoop:
+        """Draw a loop. At most one of its parts is not listed, so that no such part hides another.
+
+        The first seeds have each part once, with the plainest part of each other kind.
+        """
+        rng, single = random.Random(seed), [(kind, name) for kind in KINDS for name in kind]
+        if seed < len(single):
+            own, name = single[seed]
+            alone = tuple(name if kind is own else next(iter(kind)) for kind in KINDS)
+            return cls(rng.choice(own[name].forms or list(FORMS)), alone, rng.random() < 0.5)
         form, odd, names = rng.choice(list(FORMS)), rng.choice([*KINDS, TASKS, SCALES, None, None, None]), []
         for kind in KINDS:
             fitting = [name for name, part in kind.items() if form in (part.forms or FORMS)]

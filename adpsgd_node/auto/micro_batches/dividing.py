@@ -12,6 +12,7 @@ from adpsgd_node.source.accumulation import Form
 from adpsgd_node.source.divisible import judge
 from adpsgd_node.source.syntax import last_name, quoted
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.weighted_backward import UNWEIGHTED
 
 TRIES = 8
 """Steps within which one must confirm a loop. The first step of an epoch may be short, and that of a scaler long."""
@@ -143,6 +144,8 @@ class Dividing:
     def _why_no_longer(self, window: Window, backwards: int) -> str:
         """Return why a loop that was confirmed must make whole steps again; empty if it need not."""
         loop, self._steps = self._loop, self._steps + 1
+        if UNWEIGHTED:
+            return UNWEIGHTED.pop()
         if difference := self._difference(window, backwards):
             return f"a step of {_place(window.file, window.line)} has had {difference}"
         if self._steps == self._read_at:

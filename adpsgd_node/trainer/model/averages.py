@@ -119,6 +119,14 @@ class MovingAverages:
                 self._rejected.add(name)
                 del self._watched[name]
 
+    def updated(self) -> set[str]:
+        """Return the names of the twins that the script has been seen to move toward the weights."""
+        return {name for name, watched in self._watched.items() if watched.updates}
+
+    def coordinates(self, name: str) -> list[list[float]]:
+        """Return some present values of a twin; none if it is gone. Waits for the device."""
+        return self._watched[name].coordinates() if name in self._watched else []
+
     def capture(self, take: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
         """Return the averages for a checkpoint, as tensors and plain values. take: copies a tensor to the CPU."""
         states = {name: one.capture(take) for name, one in self._watched.items()}
@@ -240,6 +248,9 @@ class _Watched:
             now = self._last = self._under_way.pop()[1]()
             if np.array_equal(first.own, now.own) and not np.array_equal(first.weights, now.weights):
                 self.took_model(at_join=True)
+
+    def coordinates(self) -> list[list[float]]:
+        return [self._coordinates(tensor).tolist() for tensor in self.twin.tensors(self._parameters_read)]
 
     def repeat_update(self) -> None:
         """Update an average that follows the run. One inside the model is exchanged, and must stay as it is."""

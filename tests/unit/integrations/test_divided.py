@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import itertools
@@ -201,6 +202,74 @@ def test_the_steps_of_lightning_have_one_machines_gradient_counter_and_files(run
         assert list(step.values()) == pytest.approx([1 / len(step)] * len(step))
     assert sorted(path.name for path in (tmp_path / "saved").glob("*.ckpt")) == ["step=10.ckpt", "step=20.ckpt"]
     assert (trainer.global_step, type(trainer.accumulate_grad_batches)) == (22, int)
+
+
+class Chained(Module):
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        hidden = super().training_step(batch)
+        cut = nn.Parameter(hidden.detach())
+        cut.backward()
+        return hidden * cut.grad
+
+
+class AveragesSteps(Module):
+    def __init__(self) -> None:
+        super().__init__()
+        nn.init.normal_(self.rows.weight)
+        self.average = copy.deepcopy(self.rows).requires_grad_(False)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.SGD(self.rows.parameters(), lr=0.1)
+
+    def on_before_zero_grad(self, optimizer: Any) -> None:
+        self.average.weight.lerp_(self.rows.weight.detach(), 0.1)
+
+
+class AveragesBatches(AveragesSteps):
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.on_before_zero_grad(None)
+
+
+class Normalizes(Module):
+    tokens = 1
+
+    def on_after_backward(self) -> None:
+        self.normalize()
+
+    def normalize(self) -> None:
+        for gradient in [parameter.grad for parameter in self.parameters()]:
+            gradient.div_(self.tokens)
+
+
+class WritesGradient(Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.fused = nn.Parameter(torch.zeros(()))
+
+    def training_step(self, batch: torch.Tensor) -> torch.Tensor:
+        loss = super().training_step(batch)
+        loss.register_hook(functools.partial(setattr, self.fused, "grad"))
+        return loss
+
+
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    [
+        (Chained, ""),
+        (AveragesSteps, ""),
+        (AveragesBatches, "advances with each micro-batch"),
+        (Normalizes, "`gradient.div_(self.tokens)`"),
+        (WritesGradient, "writes a parameter's gradient itself"),
+    ],
+)
+def test_a_module_has_exact_parts_or_returns_to_whole_steps(run, tmp_path, said, kind, reason) -> None:
+    run(target_samples=ROWS)
+    trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), accumulate_grad_batches=WHOLE)
+    trainer.fit(module := kind(), DataLoader(range(ROWS)))
+    assert [reason in line for line in said] == [True] * bool(reason), said
+    steps = module.rows.steps[5:-1]
+    assert min(map(len, steps)) == (WHOLE if reason else 1)
+    assert [sum(step.values()) for step in steps] == pytest.approx([1] * len(steps))
 
 
 def test_a_scheduled_accumulation_is_not_divided_and_says_why(run, tmp_path, said) -> None:

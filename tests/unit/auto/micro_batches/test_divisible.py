@@ -178,7 +178,7 @@ for rows in loader:
 
 
 @pytest.mark.parametrize(
-    "habit", [pytest.param(name, marks=[pytest.mark.extended] * (name == "fabric")) for name in DIVIDED]
+    "habit", [pytest.param(name, marks=[pytest.mark.slow] * (name == "fabric")) for name in DIVIDED]
 )
 def test_a_common_loop_is_divided(accumulating, habit: str) -> None:
     accumulating.run(HEAD + DIVIDED[habit], samples=96 * ("loader" in DIVIDED[habit]), parts=[2])
@@ -213,6 +213,7 @@ WHOLE = {
     "mean = 0.9 * mean + 0.1 * loss.item(); loss = loss - mean": {"before": "mean = 0.0"},
     "torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)": {},
     "norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)": {},
+    "optimizer.param_groups[0]['lr'] = rates[i // n]": {"before": "rates = [0.1] * 6"},
     "if epoch == 1 and i % n == 0: loss = loss + 1": {},
     "model.scale = i % n == 0; loss = loss_of(rows)": {},
     "model.train(i % n == 0); loss = loss_of(rows)": {},
