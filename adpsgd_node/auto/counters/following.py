@@ -123,6 +123,8 @@ class CounterDriver(EpochDriver):
         # Without a main counter, only new sites and passes matter at once. The rest is looked at every `READ_EVERY`
         # steps.
         this, is_early = self.loop.passes.current, self._steps <= READ_EVERY or self._unproven < PROBATION
+        if this is not None and this.exhausted and self._leaving is not None:  # a wrapper has read ahead
+            self._leaving.pass_ended()
         is_news = measured or this is None or this is not self._epochs.last_pass
         if self._main is None and not (is_early or is_news) and self._steps % READ_EVERY:
             self._position += 1

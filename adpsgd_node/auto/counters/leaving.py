@@ -188,7 +188,9 @@ class EpochLeaving:
         return [*(entry.current() for entry in inventory.exchanged), *integers]
 
     def _model_digest(self) -> object:
-        tensors = [*self._tensors(), *self._loop.training.copies.averages.tensors()]
+        this, tensors = self._loop.passes.current, self._tensors()
+        if this is not None and not this.held_ahead:  # else the last step's update of an average follows the pass's end
+            tensors += self._loop.training.copies.averages.tensors()
         sampled = map(content.digest, tensors[:: len(tensors) // SAMPLED_TENSORS + 1])
         return [0 if tensor.is_inference() else tensor._version for tensor in tensors], list(sampled)
 
