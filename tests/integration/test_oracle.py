@@ -6,6 +6,9 @@ import pytest
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled
 from oracle.habits import FAULTS
 from oracle.judge import judge
+from oracle.restarts import judge as restart_judge
+from oracle.restarts import trial as restart_trial
+from oracle.restarts.plan import draw_plan
 from oracle.trial import run
 
 from support.node_process import Nodes
@@ -17,6 +20,7 @@ BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 """The faults whose scripts cannot have one machine's result."""
 IN_CI = {"no event": 9, "a drained node": 31, "a killed node": 3, "a counted loop after a restart": 45}
 """Seeds whose scripts need no framework."""
+RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 
 
 @pytest.mark.extended
@@ -27,6 +31,28 @@ async def test_two_nodes_with_the_gain_train_what_one_machine_does(nodes: Nodes,
     assert verdict.outcome == "agree", f"{verdict}\n{trial.habits}\n{trial.logs['a']}\n{trial.logs['b']}"
     assert trial.counted is not None
     assert trial.counted.extra, "the run has not used the gain"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", RESTARTS_IN_CI.values(), ids=RESTARTS_IN_CI)
+async def test_a_restarted_script_keeps_its_setup_and_its_files(nodes: Nodes, seed: int) -> None:
+    trial = await restart_trial.run(draw_plan(seed), nodes)
+    assert not restart_judge.judge(trial).wrong, f"{trial.plan}\n{trial.logs['a']}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", slices(200, at_once=1, always=6))
+async def test_a_script_may_be_stopped_or_killed_at_any_point(nodes: Nodes, seed: int) -> None:
+    trial = await restart_trial.run(draw_plan(seed), nodes)
+    assert not restart_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])
+
+
+@pytest.mark.slow
+@pytest.mark.campaign
+@pytest.mark.parametrize(("seed", "kind"), [(3, "files"), (6, "setup"), (18, "model")])
+async def test_the_oracle_finds_what_a_restart_costs_in_release_0_6(nodes: Nodes, seed: int, kind: str) -> None:
+    trial = await restart_trial.run(draw_plan(seed), nodes, released_program("2e446208"))
+    assert any(reason.startswith(kind) for reason in restart_judge.judge(trial).wrong)
 
 
 @pytest.mark.slow
