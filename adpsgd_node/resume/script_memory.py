@@ -257,7 +257,10 @@ class ScriptMemory:
 
     def _repeats_own_epochs(self, files: KeptFiles) -> bool:
         """Return whether the script is in the first stage. Without a record, any skipped epoch may be its own."""
-        return self._awaited is not None or (files.record.began_late and not self._last.writer)
+        if (snapshot := self._awaited) is not None:
+            # Nothing shows when the script passes a snapshot without a position, so a new file may be its final result.
+            return snapshot.epoch >= 0 or snapshot.step > 0
+        return files.record.began_late and not self._last.writer
 
     def _note_replayed_files(self, files: KeptFiles) -> set[str]:
         """Find the files of the replay's own best score, and return all that it has changed since the last call."""
@@ -380,7 +383,8 @@ class ScriptMemory:
 
     def _end_catching_up(self, files: KeptFiles) -> None:
         """Put the files back, and stop protecting them: the script has caught up."""
-        files.release(keep=files.created if self._variables is None else self._replayed_best.paths)
+        may_be_results = self._variables is None or self._has_finished
+        files.release(keep=files.created if may_be_results else self._replayed_best.paths)
         self._is_catching_up, unsure, self._unsure = False, self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables

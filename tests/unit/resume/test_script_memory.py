@@ -210,6 +210,14 @@ def test_a_checkpoint_that_the_user_has_deleted_does_not_come_back(desk: Desk) -
     assert (files(), desk.warnings) == ({"1.pt": 1.5, "2.pt": 0.5, "3.pt": 1.5}, [])
 
 
+def test_a_new_file_stays_if_the_snapshot_does_not_show_which_epochs_are_replayed(desk: Desk) -> None:
+    source = "for at in range(4):\n    one_epoch()\n    write(str(at), at)"
+    desk.start(source, stop=15)
+    (desk.kept / "variables.json").write_text('{"format": 1, "values": []}')
+    desk.start(source, before=35)
+    assert sorted(files()) == ["0", "1", "2", "3"]
+
+
 def test_epochs_that_other_nodes_have_trained_get_an_entry_and_use_up_no_patience(desk: Desk) -> None:
     source = "watch, losses = Watcher(), []\nfor at in range(30):\n    one_epoch()\n    losses.append(validate())\n"
     source += "    watch(losses[-1])\n    if watch.over: break\nnote(losses)"
