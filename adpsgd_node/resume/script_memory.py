@@ -312,10 +312,15 @@ class ScriptMemory:
         if self._files is not None and snapshot is not None and 0 < snapshot.step < point.step:
             self._restore(self._files, snapshot, point)
 
-    def before_training_pass(self) -> None:
-        """Put the files back before the first batch that trains, as the script may log that batch before its step."""
-        if self._files is not None and self._has_stepped:
-            self._files.put_back()
+    def before_training_pass(self, epoch: int) -> None:
+        """Put files and data back before the first batch that trains, as the script uses them before its step."""
+        files, snapshot = self._files, self._awaited
+        if files is None or not self._has_stepped:
+            return
+        files.put_back()
+        can_restore = self._variables is not None and self._sees_variables()
+        if can_restore and snapshot is not None and not snapshot.step and snapshot.epoch == epoch:
+            self._restore(files, snapshot, self._host.point())
 
     def forbids_exit(self, file: str, line: int) -> bool:
         """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""

@@ -555,7 +555,7 @@ class Loop:
         """Update the script's memory if this pass follows the training pass, whose epoch is then complete."""
         if (last := self.passes.current) is not None and last.closed:
             if self.memory.is_watching and not (this.no_op or this.after_end or self._skips_step):
-                self.memory.before_training_pass()
+                self.memory.before_training_pass(this.epoch)
             self.remember(this.epoch)
 
     def _memory_host(self) -> MemoryHost:
