@@ -157,7 +157,7 @@ class Session:
             context.checkpointing.restorer,
             context.transport,
             has_model=lambda: context.training.has_model,
-            give_way=lambda donor: self.renewal.give_way(donor),
+            settle=lambda peer, keeps: self.renewal.prevail(peer) if keeps else self.renewal.give_way(peer),
         )
         self.membership = _membership(self.identity, context, callbacks, other_start.as_returning())
         self.relay = Relay(context.run_id, context.throttle, context.tasks, self._is_leaving)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
 import signal
+from collections.abc import Sequence
 
 import pytest
 
@@ -14,16 +16,17 @@ from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.daemon.control.admin import request_invitation
 from adpsgd_node.errors import JoinError
 from support.node_process import PATIENCE_S, TRAINER, NodeProcess, Nodes
+from support.release_0_3 import SCRIPTS
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 
 SCRIPT = (str(TRAINER), "--steps-per-s=50")
 
 
-def start(nodes: Nodes, name: str, *options: str, token: str = "") -> NodeProcess:
+def start(nodes: Nodes, name: str, *options: str, token: str = "", script: Sequence[str] = SCRIPT) -> NodeProcess:
     """Start a node on a machine of its own, which keeps its files."""
     files = [f"--output={nodes.folder / name}", "--cold-start-timeout=0.1"]
-    return nodes.start(name, *files, *options, script=SCRIPT, environment={"ADPSGD_JOIN": token})
+    return nodes.start(name, *files, *options, script=script, environment={"ADPSGD_JOIN": token})
 
 
 async def token_of(node: NodeProcess) -> str:
@@ -42,6 +45,32 @@ def type_printed(nodes: Nodes, ended: NodeProcess, option: str) -> NodeProcess:
 async def stop(node: NodeProcess) -> None:
     node.signal(signal.SIGTERM)
     assert await node.ended() == 0, node.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("longer", ["a", "b"])
+async def test_the_models_of_two_starts_are_never_averaged(nodes: Nodes, longer: str) -> None:
+    options = "--samples=100000000", "--checkpoint-interval=0"
+    words = str(SCRIPTS / "train.py"), "--log=LOG", "--step-ms=20"  # the numpy trainer cannot load a whole model
+    address = (await (first := start(nodes, "a", *options, script=words)).training()).self_member.address
+    second = start(nodes, "b", *options, f"--seeds={address}", script=words)
+    await second.training()
+    first.signal(signal.SIGKILL)
+    await first.ended()
+    shutil.rmtree(nodes.folder / "a", ignore_errors=True)
+    await second.sees("a", MemberState.DEAD)
+    trained = (await second.up()).samples_total
+    script = int(re.findall(r"script started. pid=(\d+)", second.text())[-1])
+    second.signal(signal.SIGSTOP)
+    os.kill(script, signal.SIGSTOP)
+    first = start(nodes, "a", *options, f"--listen={address}", script=words)
+    await first.wait_for(lambda status: status.samples_total > (3 * trained if longer == "a" else 0))
+    os.kill(script, signal.SIGCONT)
+    second.signal(signal.SIGCONT)
+    copying, keeping = (second, first) if longer == "a" else (first, second)
+    await copying.says(f"this node copies the model of {keeping.name}")
+    await first.wait_for(lambda status: status.exchanges_initiated > 3)
+    assert "this node copies the model" not in keeping.text()
 
 
 async def test_the_run_goes_on_and_ends_without_its_first_machine(nodes: Nodes) -> None:

@@ -18,7 +18,7 @@ starting the run, so it is waited for until it answers or membership declares it
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from adpsgd_node.core.membership.member import Member, Phase
@@ -28,8 +28,8 @@ from adpsgd_node.ids import NodeId
 STARTING = frozenset({Phase.JOINING, Phase.IDLE, Phase.INITIALIZING})
 """Phases of a node that has no model yet and may still start the run."""
 MUCH_MORE = 2
-"""Factor between the samples of two starts of a run above which the models are not averaged: that would lose more of
-the longer training than it keeps of the shorter."""
+"""Factor by which a later start of a run must have trained more than an earlier one for its model to be kept. It is
+above 1, as one message may show only a part of the earlier start's samples."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -183,10 +183,6 @@ def is_other_start(own: RunState, theirs: RunState) -> bool:
     return theirs.begun_ms > own.begun_ms if theirs.generation < own.generation else theirs.begun_ms != own.begun_ms
 
 
-def outweighs(theirs: RunState, own: RunState, own_samples: Callable[[], int]) -> bool:
-    """Return whether `theirs` is of an earlier start of the run, whose model has seen far more samples than `own`.
-
-    own_samples: returns the samples of this node's run. It is called only for another start, as it sums all counters.
-    """
-    is_earlier = theirs.generation == own.generation and 0 < theirs.begun_ms < own.begun_ms
-    return is_earlier and theirs.newest_checkpoint.samples > MUCH_MORE * own_samples()
+def is_earlier_start(theirs: RunState, own: RunState) -> bool:
+    """Return whether `theirs` is of a run that was started separately, and before `own`."""
+    return theirs.generation == own.generation and 0 < theirs.begun_ms < own.begun_ms

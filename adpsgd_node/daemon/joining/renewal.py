@@ -41,8 +41,6 @@ from adpsgd_node.telemetry.node_state import Problem
 RECONCILE_S = 10.0
 """Longest wait for broken exchanges to be reconciled before the model is copied."""
 LOG_AGAIN_S = 600.0
-MAX_ATTEMPTS = 10
-"""Most attempts to copy the model of an earlier start of the run. After them, the two models are averaged."""
 MAX_REPAIRS = 3
 """Most times that a node replaces a model with NaN. If NaN keeps coming back, the user has to remove its cause."""
 ANY_SAMPLES = (1 << 62) + 1
@@ -232,7 +230,7 @@ class Renewal:
             self._tasks.start("copy the run's model", self._copy(donors))
 
     def give_way(self, donor: NodeId) -> None:
-        """Start to copy the model of `donor`, whose run was started earlier, and has trained far more than this one."""
+        """Start to copy the model of `donor`, whose run was started earlier."""
         if self._enabled and not (self.outdated or self._engine.stopping):
             self._log.warning(
                 f"this node has started the run from the beginning, but {donor.name} has been training it for longer: "
@@ -242,9 +240,23 @@ class Renewal:
             self._copying = True
             self._tasks.start("copy the earlier model", self._copy_earlier(donor))
 
+    def prevail(self, peer: NodeId) -> None:
+        """Make the nodes of an earlier start of the run copy this node's model, as after a rollback."""
+
+        def roll_back() -> None:
+            self.took_model()
+            self._rolled_back = self.ages.copied
+
+        if self._enabled and not self.outdated:
+            self._log.warning(
+                f"{peer.name} trains another start of this run, which has seen far fewer samples, so {peer.name} "
+                "copies this node's model"
+            )
+            asyncio.get_running_loop().call_soon(roll_back)  # once the peer's counters are merged with this node's
+
     async def _copy_earlier(self, donor: NodeId) -> None:
-        """Copy a peer's model, with several attempts: no peer finds this node's model stale, and causes another."""
-        for _ in range(MAX_ATTEMPTS):
+        """Copy a peer's model, for as long as it lives: no peer finds this node's model stale, and causes another."""
+        while True:
             donors = [peer for peer in self._membership.peers() if peer.id == donor]
             self._copying = bool(donors) and not self._engine.stopping
             if not self._copying or await self._copy(donors):

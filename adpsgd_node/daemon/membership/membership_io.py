@@ -36,6 +36,7 @@ from adpsgd_node.core.membership.namesake import Namesake, name_taken
 from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
 from adpsgd_node.core.membership.swim import Swim
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import Run, RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig
 from adpsgd_node.daemon.membership.member_log import MemberLog
@@ -112,7 +113,7 @@ class Returning:
     objection: Callable[[Address, bool], Awaitable[str]]
     """Returns why the node at an address, which may be a seed, must not be asked to admit this one; empty if it may.
     Raises `JoinError` or `CheckpointError` if this node has to end."""
-    accepts: Callable[[Member, RunState], bool]
+    accepts: Callable[[Member, RunState, Sequence[ProgressEntry]], bool]
     """Returns whether to process a message with this sender and state of the run."""
 
 
@@ -303,7 +304,7 @@ class MembershipIo:
         """Return whether to pass a message to the state machine, which merges its state of the run with this node's."""
         if self._returning is None or (not isinstance(message, JoinResponse) and message.run_id != self._run_id):
             return True  # the state machine refuses a run of another name
-        return self._returning.accepts(message.source, message.run)
+        return self._returning.accepts(message.source, message.run, message.progress)
 
     def _log_refusal(self, source: Member, refusal: Refusal, holder: Member | None) -> None:
         """Log that a node may not join. holder: the node that has its name, if that is why."""

@@ -3,17 +3,22 @@
 That happens when the first machine is lost with its disk, and its command is typed again: nothing tells it that the run
 exists. The two *starts* differ in the time at which they began (`core.joining.adoption.is_other_start`). Gossip would
 merge their states for good, so a starting node compares them before it sends or accepts any state.
+
+If both starts are training, the run keeps one of the two models. They come from different initial values, or have
+trained apart, so their average may be worse than either. Only a node of the later start is sure to notice the other
+start, as a merged state has the earlier time. So that node decides.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.joining.adoption import is_other_start, outweighs
+from adpsgd_node.core.joining.adoption import MUCH_MORE, is_earlier_start, is_other_start
 from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.membership.member import HOLDING, Member
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -41,15 +46,15 @@ class OtherStart:
         restorer: Restorer,
         transport: Transport,
         has_model: Callable[[], bool],
-        give_way: Callable[[NodeId], None],
+        settle: Callable[[NodeId, bool], None],
     ) -> None:
-        """give_way: called with a peer whose model is to replace this node's."""
+        """settle: called with a peer of an earlier start, and whether this node's model is the one to keep."""
         self._config = config
         self._store = store
         self._restorer = restorer
         self._transport = transport
         self._has_model = has_model
-        self._give_way = give_way
+        self._settle = settle
         self._deciding = asyncio.Lock()
         self._warned = False
         self._log = EventLog("run", max_length=MAX_MESSAGE_LENGTH)
@@ -84,16 +89,16 @@ class OtherStart:
             self._log.warning(f"this node waits until you stop it (--stay), because {self._choice(address)}")
         return "its run was started separately, and lacks this node's training; this node's log shows what to type"
 
-    def accepts(self, source: Member, theirs: RunState) -> bool:
-        """Return whether to process a membership message with this state. Call this before the state is merged."""
+    def accepts(self, source: Member, theirs: RunState, progress: Sequence[ProgressEntry] = ()) -> bool:
+        """Return whether to process a membership message with this state and these counters, before they are merged."""
         if not self._has_model():
             return self._fits(theirs)
-        if (
-            source.live
-            and source.phase in HOLDING
-            and outweighs(theirs, self._store.state, lambda: self._store.samples)
-        ):
-            self._give_way(source.id)
+        if source.live and source.phase in HOLDING and is_earlier_start(theirs, self._store.state):
+            # The peer may have heard this node's own count already.
+            counted = sum(entry.samples for entry in progress if entry.node.name != self._config.name)
+            kept = theirs.newest_checkpoint
+            trained = max(counted, 0 if kept == self._store.state.newest_checkpoint else kept.samples)
+            self._settle(source.id, self._store.samples > MUCH_MORE * trained > 0)
         return True
 
     def _returns(self) -> bool:

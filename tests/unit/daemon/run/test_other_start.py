@@ -14,6 +14,7 @@ from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.config import compose
 from adpsgd_node.core.joining.adoption import is_other_start
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import NewestCheckpoint, Run, RunState
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.other_start import OtherStart
@@ -33,7 +34,7 @@ class Returned:
 
     other_start: OtherStart
     store: RunStore
-    gave_way: list[NodeId]
+    settled: dict[NodeId, bool]
 
 
 Start = Callable[..., Awaitable[Returned]]
@@ -58,14 +59,14 @@ def start(make: Callable[[], Bench], tmp_path: Path, monkeypatch: pytest.MonkeyP
             output=tmp_path,
             checkpointing=bench.checkpointing,
         )
-        store, transport, gave_way = RunStore(Run(), context), AsyncMock(), list[NodeId]()
+        store, transport, settled = RunStore(Run(), context), AsyncMock(), dict[NodeId, bool]()
         await store.open()
         answer = OfferResponse(source=PEER.id, phase=Phase.TRAINING, has_model=True, run=LATER)
         transport.call.return_value = encode_offer_response(answer)
         options = {"name": "b", "run": RUN, "seeds": PEER.address, "key_file": "new.key", "auto": True, **given}
         config, restorer = compose(NodeConfig, None, options, {}), bench.checkpointing.restorer
         return Returned(
-            OtherStart(config, store, restorer, transport, lambda: has_model, gave_way.append), store, gave_way
+            OtherStart(config, store, restorer, transport, lambda: has_model, settled.__setitem__), store, settled
         )
 
     return start_one
@@ -123,11 +124,21 @@ async def test_a_node_without_a_checkpoint_joins_but_does_not_pass_on_its_state(
     assert node.store.state == RunState()
 
 
-@pytest.mark.parametrize(("begun_ms", "samples", "copies"), [(50, 101, True), (50, 100, False), (100, 999, False)])
-async def test_a_node_that_has_started_over_copies_the_far_longer_training(
-    start: Start, begun_ms: int, samples: int, copies: bool
+@pytest.mark.parametrize(
+    ("begun_ms", "saved", "counted", "keeps"),
+    [
+        (50, 101, 0, False),
+        (50, 25, 0, False),
+        (50, 1, 60, False),
+        (50, 0, 0, False),
+        (50, 9, 24, True),
+        (100, 999, 0, None),
+    ],
+)
+async def test_a_node_that_has_started_over_keeps_its_model_only_if_that_has_trained_far_more(
+    start: Start, begun_ms: int, saved: int, counted: int, keeps: bool | None
 ) -> None:
     node = await start(has_model=True)
-    theirs = RunState(begun_ms=begun_ms, newest_checkpoint=NewestCheckpoint(samples, 1, PEER.name))
-    assert node.other_start.accepts(PEER, theirs)
-    assert node.gave_way == [PEER.id] * copies
+    theirs = RunState(begun_ms=begun_ms, newest_checkpoint=NewestCheckpoint(saved, 1, PEER.name))
+    assert node.other_start.accepts(PEER, theirs, [ProgressEntry(NodeId("other", 1), 1, counted)])
+    assert node.settled.get(PEER.id) is keeps
