@@ -76,7 +76,8 @@ class EpochDriver(BaseDriver):
         a little behind. Other nodes then train the steps in between, but a single node can only count them.
         """
         loop = self.loop
-        self.begin_at(samples := loop.steps.samples_at(step))
+        if self.begin_at(samples := loop.steps.samples_at(step)) and loop.restored.is_at_save:
+            return 0  # the run only seems behind, by the steps that the daemon has yet to count
         missing = samples - loop.steps.of_others(loop.run())
         if missing <= 0 or loop.rank.index or loop.progress().nodes > 1 or not loop.stops_alone:
             return 0
