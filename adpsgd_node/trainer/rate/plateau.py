@@ -73,6 +73,10 @@ class SharedPlateau:
             self._on_call(_Call(metric, lambda: plain_step(*args, **kwargs)))
 
         override(scheduler, Patch.SCHEDULER, step=step)
+        if self.reached > (heard := channel.heard() or Plateau()).calls:
+            # The script has restored a later history than the run's from its own checkpoint, perhaps with a cut.
+            self._state, (first, *others) = heard, self._rates()
+            self._propose([heard.rate or float(scheduler.optimizer.defaults.get("lr") or first), *others])
 
     def before_step(self, *, skipping: bool) -> None:
         """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""

@@ -48,6 +48,23 @@ def test_nodes_that_restart_and_call_in_any_order_have_the_rates_of_one_machine(
     assert rates(alone)[0] < 0.02
 
 
+@pytest.mark.parametrize("known", range(6))
+def test_the_history_in_a_newer_checkpoint_of_the_script_becomes_the_runs(known):
+    run, alone, restored, metrics = Run(), scheduler(), scheduler(), [4, 3, 7, 5, 6, 2]
+    killed = node_of(run)
+    for metric in metrics[:known]:
+        killed.scheduler.step(metric)
+    for metric in metrics:
+        alone.step(metric)
+        restored.step(metric)
+    resumed = SharedPlateau(restored, killed.channel)
+    for metric in (2.5, 8, 8, 1):
+        resumed.before_step(skipping=False)
+        assert rates(restored) == rates(node_of(run).scheduler) == rates(alone)
+        alone.step(metric)
+        restored.step(metric)
+
+
 def test_a_rate_that_the_user_has_edited_replaces_that_of_earlier_cuts():
     run = Run(RunState(plateau=CUT))
     node = node_of(run, rate_is_edited=True)
