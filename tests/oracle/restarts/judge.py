@@ -11,6 +11,8 @@ from oracle.restarts.plan import WAYS
 from oracle.restarts.training import wrong_training
 from oracle.restarts.trial import Trial
 
+_REASON_FOR_REPLAY = re.compile(r"replays .*, as |the run is finished, .* so the script runs again")
+
 
 def judge(trial: Trial) -> Verdict:
     if failures := list(_failures(trial)):
@@ -19,7 +21,7 @@ def judge(trial: Trial) -> Verdict:
     for name, notes in trial.nodes.items():
         wrong += [f"files: on {name}, {fault}" for fault in wrong_files(trial.plan, notes, trial.logs[name])]
         replayed = [ending.epoch for ending in endings_of(notes) if ending.is_replay]
-        if replayed and not re.search(r"replays .*, as ", trial.logs[name]):
+        if replayed and not _REASON_FOR_REPLAY.search(trial.logs[name]):
             wrong.append(f"replay: {name} has run the epochs {replayed} again, and no line says why")
     return Verdict(wrong=wrong)
 
