@@ -114,7 +114,7 @@ class Setup:
             is_part = is_part or issubclass(type(thing), _OF_TRAINING)
             self._seen[id(thing)] = _Seen(thing, path, view, is_part)
             children = view.fields.items() if view.children is None else view.children
-            queue += [(child, (*path, key), is_part) for key, child in children if not is_value(type(child))]
+            queue += [(child, (*path, key), is_part) for key, child in children if _may_change(child)]
 
     def path_of(self, thing: Any) -> Path | None:
         """Return the path of an object; None if the loop cannot reach it."""
@@ -258,6 +258,13 @@ def name_of(path: Sequence[Key]) -> str:
     """Return a path about as the script would spell it."""
     parts = (f"[{key}]" if isinstance(key, int) else f".{key}" for key in path if not str(key).startswith("__"))
     return "".join(parts).strip(".")
+
+
+def _may_change(thing: Any) -> bool:
+    """Return False for a number or a text, and for a short tuple of such, of which each layer has several."""
+    if type(thing) is tuple and len(thing) <= content.SAMPLE:
+        return not all(map(is_value, map(type, thing)))
+    return not is_value(type(thing))
 
 
 def _is_same(old: Any, new: Any) -> bool:
