@@ -91,10 +91,11 @@ class AsideFile:
     def read(cls, note: Path) -> AsideFile | None:
         """Return the path of a note; None if the note is missing or damaged, or has an unknown format."""
         with contextlib.suppress(OSError, ValueError):
-            match json.loads(note.read_bytes()):
-                case {"format": 1 | 2, "path": str(path), "size": int(size), "modified_ns": int(time_ns), **rest}:
-                    kind = PathKind(rest.get("kind", PathKind.FILE))
-                    return cls(note, path, kind, size, time_ns, rest.get("inode", 0), rest.get("checksum"))
+            stored = json.loads(note.read_bytes())
+            match stored:
+                case {"format": 1 | 2, "path": str(path), "size": int(size), "modified_ns": int(time_ns)}:
+                    kind = PathKind(stored.get("kind", PathKind.FILE))
+                    return cls(note, path, kind, size, time_ns, stored.get("inode", 0), stored.get("checksum"))
         return None
 
     @property

@@ -18,7 +18,6 @@ import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from itertools import filterfalse
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
@@ -112,7 +111,7 @@ class FileWatch:
         files = self.files
         is_onto_folder = source != target and _is_folder(source) and _is_folder(target)
         is_again = files and is_onto_folder and files.is_protected_folder(target)
-        if files and is_again and files.protected.issuperset(filterfalse(_is_folder, _paths_at(target))):
+        if files and is_again and all(path in files.protected or _is_folder(path) for path in _paths_at(target)):
             shutil.rmtree(target)  # the folder is in the way only because of the restart
         with contextlib.ExitStack() as call:
             self._report(lambda: self._move(call, source, target))
@@ -378,7 +377,7 @@ def watch_until_join() -> None:
     """Call `watch_files` for a script that runs without `--auto`, where no code of the node sees how it ends."""
     watch_files(script_folder())
     # Python sets this name for an exception that nothing has caught. The daemon then puts the files back.
-    atexit.register(lambda: hasattr(sys, "last_value") or WATCHED.script_succeeded())
+    atexit.register(lambda: None if hasattr(sys, "last_value") else WATCHED.script_succeeded())
 
 
 def files_at_join(folder: Path, *, leads: bool) -> KeptFiles:
