@@ -29,10 +29,11 @@ _DIVISOR = "current_gradient_accumulation_steps"
 """The attribute by which the Trainer divides a mean loss."""
 _STEPS, _BATCHES = "num_update_steps_per_epoch", "steps_in_epoch"
 """The arguments of `_run_epoch` that have the steps and the micro-batches of an epoch."""
-_OF_UNSLOTH = frozenset({"unsloth.models._utils", "unsloth.models.llama", "unsloth_zoo.compiler"})
-"""The modules that replace the Trainer's loop by an edited copy, and `get_batch_samples` by another count of tokens."""
+_UNDERSTOOD = (Trainer.__module__, "unsloth.models._utils", "unsloth.models.llama", "unsloth_zoo.compiler")
+"""The modules whose methods make a step the sum of its micro-batches. Unsloth replaces the loop and `training_step` by
+edited copies, and `get_batch_samples` by one that counts the tokens differently."""
 _FIRST_UNSLOTH_ZOO = (2026, 12)
-"""The first version that was checked. A fused loss need not pass on the weight of its backward pass."""
+"""The first version whose patches were seen to give the exact gradient."""
 
 
 class _EpochStart(int):
@@ -198,10 +199,8 @@ def _obstacle(trainer: Any, loop: Loop) -> str:
     if not any(_DIVISOR in method.__code__.co_names for method in methods):  # only the loop creates the attribute
         return lacks("transformers", _DIVISOR)
     if (zoo := sys.modules.get("unsloth_zoo")) is not None and _version_of(zoo) < _FIRST_UNSLOTH_ZOO:
-        return "the losses of this Unsloth are not checked. Install unsloth_zoo {}.{} or later".format(
-            *_FIRST_UNSLOTH_ZOO
-        )
-    own = [name for name in forming if getattr(kind, name).__module__ not in (Trainer.__module__, *_OF_UNSLOTH)]
+        return "this Unsloth is not known to allow that. Install unsloth_zoo {}.{} or later".format(*_FIRST_UNSLOTH_ZOO)
+    own = [name for name in forming if getattr(kind, name).__module__ not in _UNDERSTOOD]
     if replaced := own + [name for name in (*forming, "training_step") if name in vars(trainer)]:
         return f"{kind.__name__} replaces the Trainer's method {replaced[0]}"
     if trainer.is_deepspeed_enabled:
@@ -211,7 +210,7 @@ def _obstacle(trainer: Any, loop: Loop) -> str:
     if getattr(loop.passes.shape, "group", 1) > 1:
         return f"the sampler of {kind.__name__} repeats each batch, so the micro-batches of a step belong together"
     for method in _methods_of_step(kind):
-        if method.__module__ != Trainer.__module__ and _does_more_than_divide(method):
+        if method.__module__ not in _UNDERSTOOD and _does_more_than_divide(method):
             return f"{method.__qualname__} uses {_NUMBER} for more than dividing by it"
     hooks = ("training_step", "compute_loss", "on_substep_end", "on_pre_optimizer_step")
     return change_of_gradient([trainer, *trainer.callback_handler.callbacks], hooks)

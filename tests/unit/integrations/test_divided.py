@@ -176,6 +176,15 @@ def test_a_changed_library_makes_whole_steps_and_says_why(run, tmp_path, said, m
     assert reason in line
 
 
+@pytest.mark.parametrize(("module", "second_step"), [("unsloth.models._utils", PARTS[1]), ("other.patches", WHOLE)])
+def test_only_unsloth_may_replace_the_count_of_tokens(run, tmp_path, monkeypatch, module, second_step) -> None:
+    run(target_samples=ROWS)
+    for method in (transformers.Trainer.get_batch_samples, transformers.Trainer.training_step):
+        monkeypatch.setattr(method, "__module__", module)
+    trainer_of(tmp_path, model := Tokens(), Notes()).train()
+    assert list(model.steps[1].values()) == pytest.approx([1 / second_step] * second_step)
+
+
 class Module(LightningModule):
     def __init__(self) -> None:
         super().__init__()
