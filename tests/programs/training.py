@@ -51,7 +51,7 @@ class Training:
         """Train alone, and on two nodes without options. If the nodes show options, train once more with these."""
         prepared = self._machine("prepared", HERE / "scripts")
         if self._program.prepare:
-            prepared.type(*shlex.split(self._program.prepare))
+            prepared.type(*shlex.split(self._program.prepare), limit_s=RUN_LIMIT_S)
         with ThreadPoolExecutor() as meanwhile:
             alone = meanwhile.submit(self.alone)
             nodes, progress = self.on_two_nodes("first", ())
@@ -61,7 +61,7 @@ class Training:
 
     def alone(self) -> Machine:
         machine = self._machine("alone", self._folder / "prepared")
-        (machine.home / "node.log").write_text(machine.type(*shlex.split(self._program.command)))
+        (machine.home / "node.log").write_text(machine.type(*shlex.split(self._program.command), limit_s=RUN_LIMIT_S))
         batches = _batches(machine)
         return self._observed(machine, lambda event: event["batches"] / batches)
 

@@ -45,10 +45,10 @@ class InstalledNode:
             os.chown(home, user.pw_uid, user.pw_gid)
             self._options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
 
-    def type(self, *command: str) -> str:
+    def type(self, *command: str, limit_s: float = PATIENCE_S) -> str:
         """Run a command to its end, and return its output. Raises `Failure`."""
         try:
-            done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, **self._options)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, **self._options)
         except (OSError, subprocess.TimeoutExpired) as error:
             raise Failure(f"{' '.join(command)}: {error}") from None
         if done.returncode:
