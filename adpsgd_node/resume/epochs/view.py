@@ -110,7 +110,8 @@ class Viewer:
         return self._by_class[kind](thing)
 
     def _choose(self, kind: type) -> Callable[[Any], View]:
-        modules = [str(base.__module__) for base in kind.__mro__]
+        # Data sets, samplers and loaders all derive from `typing.Generic`, which says nothing about their use.
+        modules = [str(base.__module__) for base in kind.__mro__ if base is kind or base.__module__ != "typing"]
         if issubclass(kind, threading.local | threading.Event):
             return lambda thing: View(dict(vars(thing).items()), Access.COMPARE)
         if not issubclass(kind, torch.Tensor | torch.nn.Module) and any(map(_is_unread, modules)):

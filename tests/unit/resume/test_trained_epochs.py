@@ -39,6 +39,11 @@ DATA = {
         "layers[0].p += 0.1\nif epoch == 1: layers[1].eval().requires_grad_(False)",
         "(layers, layers[1].training, layers[1].weight.requires_grad)",
     ),
+    "data set and sampler": script(
+        "rows = torch.utils.data.Subset(range(9), [0])\nother = torch.utils.data.DataLoader(rows, shuffle=True)",
+        "rows.indices.append(epoch)\nother.sampler.replacement = True",
+        "(len(rows), other.sampler.replacement)",
+    ),
     "class and default": script(
         "def calls(new, log=[]):\n    log += new\n    return log",
         "Box.level += 1\ncalls([epoch])",
@@ -74,7 +79,7 @@ DATA = {
 }
 
 
-@pytest.mark.parametrize("name", names(DATA, "layers", "closure", "one list under two names"))
+@pytest.mark.parametrize("name", names(DATA, "layers", "data set and sampler", "closure", "one list under two names"))
 def test_epochs_that_change_only_plain_data_are_left(machine: Machine, name: str) -> None:
     assert machine.restart(DATA[name]) == [4, 5], machine.said
     assert "skips epochs 0 to 3" in machine.said[0]
