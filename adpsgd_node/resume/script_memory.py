@@ -350,6 +350,11 @@ class ScriptMemory:
         is_whole = self._host.agree(not why and not knows_best)
         chosen = [one for one in snapshot.values if not one.lost and (is_whole or one.role == Role.HISTORY.value)]
         chosen = [one for one in chosen if one.is_of_best or not (is_ahead and one.name in present)]
+        if point.has_resumed and 0 <= point.epoch < snapshot.epoch:
+            # The script trains on from an earlier epoch, for which it has its own data. Only the best model is later.
+            chosen = [
+                one for one in chosen if one.is_of_best or (one.role == Role.HISTORY.value and one.name not in present)
+            ]
         failed = variables.restore(chosen, is_edited=why == EDITED)
         self._report_values(snapshot, chosen, failed)
         why = why or next((f"`{one.name}` cannot be set" for one in failed if one.role == Role.SCORE.value), "")

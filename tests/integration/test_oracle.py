@@ -21,6 +21,7 @@ BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 IN_CI = {"no event": 9, "a drained node": 31, "a killed node": 3, "a counted loop after a restart": 45}
 """Seeds whose scripts need no framework."""
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
+HARD_RESTARTS = {"an attribute of the data set": 165, "an older history": 132, "a newer plateau": 40}
 
 
 @pytest.mark.extended
@@ -41,7 +42,7 @@ async def test_a_restarted_script_keeps_its_setup_and_its_files(nodes: Nodes, se
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", slices(200, at_once=1, always=6))
+@pytest.mark.parametrize("seed", [*HARD_RESTARTS.values(), *slices(200, at_once=1, always=3)])
 async def test_a_script_may_be_stopped_or_killed_at_any_point(nodes: Nodes, seed: int) -> None:
     trial = await restart_trial.run(draw_plan(seed), nodes)
     assert not restart_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])
