@@ -80,7 +80,7 @@ def judge(file: str, key: str, number: int, counters: Collection[str]) -> Verdic
     candidate, uses = found
     try:
         trace = trace_step(running_frames()[::-1], candidate)
-        return trace and _Rules(trace, candidate, uses, file, number, counters).verdict()
+        return None if trace is None else _Rules(trace, candidate, uses, file, number, counters).verdict()
     except Exception as error:  # as for deep nesting, or from a foreign object. Whole steps are always right
         return Verdict(obstacle=Obstacle(file, candidate.region.lineno, f"cannot be read by --auto ({error!r:.100})"))
 

@@ -249,7 +249,7 @@ class Uses:
 
     def _is_in_ratio(self, name: str, sums: set[str]) -> bool:
         """Return whether a sum is in a division, or goes with another sum to a function that may divide them."""
-        handing = [node for node in walk(self._candidate.scope.body) if isinstance(node, ast.Return)]
+        handing: list[ast.AST] = [node for node in walk(self._candidate.scope.body) if isinstance(node, ast.Return)]
         if self.restarts_in_each_step(name):
             handing += [node for node in self._once if isinstance(node, ast.Call)]
         is_divided = any(name in _read(total) | _read(divisor) for total, divisor in self._divisions)

@@ -34,6 +34,13 @@ from adpsgd_node.source.values import (
 
 _TOOLS = frozenset({"Accelerator", "Fabric", "GradScaler"})
 """Classes of libraries that run the backward pass, and whose other methods, such as `log`, do not affect it."""
+_WRAPPERS = {
+    "DistributedDataParallel": "module",
+    "DataParallel": "module",
+    "OptimizedModule": "_orig_mod",
+    "_FabricModule": "_forward_module",
+}
+"""Modules of libraries that only pass a call on, each with the attribute that has the script's model."""
 _NO_SYNC = frozenset({"no_sync", "no_backward_sync", "require_backward_grad_sync", "set_requires_gradient_sync"})
 """The switches with which the ranks of a node put off their all-reduce. They do not change the step's gradient."""
 _READING = frozenset({"print", "save"})
@@ -495,6 +502,8 @@ class StepTrace(Trace):
     def _followed(self, called: Value, given: list[Value], named: dict[str, Value], node: ast.Call) -> Value | None:
         """Trace a call through its source; return None if that is a library's or a generator's."""
         target = called.known
+        while is_module(target) and (inner := _WRAPPERS.get(type(target).__name__)):
+            target = value_of(f"wrapper.{inner}", {"wrapper": target})
         if is_module(target):
             self._in_module = False  # unlike `flow`, read the inner layers too
             signed = value_of("module.forward", {"module": target})

@@ -118,6 +118,18 @@ def one_epoch(epoch, scaler, average=None):
 for epoch in range(1):
     one_epoch(epoch, Scaler())
 """,
+    "wraps a model that keeps notes": """
+class Net(torch.nn.Module):
+    def forward(self):
+        notes.append(time.time())
+        return loss_of()
+net, notes = torch.nn.DataParallel(Net()), []
+for step in range(12):
+    for _ in range(n):
+        (net() / n).backward()
+    optimizer.step()
+    notes.clear()
+""",
     "begins its iterator again": """
 batches = iter(loader)
 for step in range(30):
