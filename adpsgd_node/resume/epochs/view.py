@@ -115,6 +115,8 @@ class Viewer:
         if issubclass(kind, threading.local | threading.Event):
             return lambda thing: View(dict(vars(thing).items()), Access.COMPARE)
         if not issubclass(kind, torch.Tensor | torch.nn.Module) and any(map(_is_unread, modules)):
+            if _is_own(_own_dict(sys.modules.get(modules[0]))):  # the script's subclass may have data of its own
+                return lambda thing: View(_only(_own_dict(thing), self._assigned))
             return lambda _: View(_process_settings() if kind is Process else {}, Access.COMPARE)
         if modules[0].startswith("accelerate."):
             return lambda thing: View(_only(_attributes(thing), (*_OF_ACCELERATE, "plugin_kwargs")))
@@ -169,7 +171,7 @@ class Viewer:
     def _variables(self, variables: Mapping[str, Any], module: Mapping[str, Any]) -> View:
         """Return the view of a module's or a class's variables. Of a library, only those of plain data are compared."""
         name = str(module.get("__name__"))
-        if name == "__main__" or module.get("__file__") in SOURCES:
+        if _is_own(module):
             return View(_public(variables))
         fields, used = _only(variables, self._assigned), _only(variables, self._mentioned).items()
         if name.partition(".")[0] in _BASIC or _is_unread(name):
@@ -181,6 +183,11 @@ class Viewer:
             elif type(value) in (dict, list, set):  # the objects in there would lead to all of the library
                 fields[key] = _shallow(value)
         return View(fields, Access.COMPARE, children=[item for item in used if item[0] not in fields])
+
+
+def _is_own(module: Mapping[str, Any]) -> bool:
+    """Return whether the module with these variables is the project's."""
+    return module.get("__name__") == "__main__" or module.get("__file__") in SOURCES
 
 
 def _public(variables: Mapping[str, Any]) -> dict[Key, Any]:

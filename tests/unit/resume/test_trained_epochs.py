@@ -71,6 +71,7 @@ DATA = {
         "level",
         before="with open('level') as file: level = file.read()",
     ),
+    "own logger": script("import logging\nclass Log(logging.Logger): n = 0\nlog = Log('')", "log.n += 1", "log.n"),
     "long history": script("rows = [0.5] * 9000", seen="(len(rows), sum(rows))", step="rows.append(score())"),
     "objects of one epoch": in_function(script("", "with open(os.devnull) as file: box = Box()\nbox.file = file")),
     "while": script("epoch = -1", seen="epoch", before="epoch += 1").replace(
@@ -158,6 +159,13 @@ def test_epochs_that_the_node_has_missed_are_replayed_once(machine: Machine) -> 
     machine.start(source, stop=15)
     assert machine.start(source, before=34, stop=45) == (expected[34:45], [1, 2, 3])
     assert machine.start(source, before=45) == (expected[45:], [4, 5])
+
+
+@pytest.mark.parametrize(("source", "first", "said"), [(script(), 5, "without"), (HIDDEN["`levels`"], 0, "`levels`")])
+def test_the_script_of_a_finished_run_leaves_all_epochs_but_its_last(machine: Machine, source, first, said) -> None:
+    machine.start(source)
+    assert machine.start(source, before=60, target=60) == ([], list(range(first, 6)))
+    assert said in machine.said[0]
 
 
 def test_after_a_kill_the_script_gets_the_data_of_its_checkpoints_epoch(machine: Machine) -> None:
