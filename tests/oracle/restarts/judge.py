@@ -11,7 +11,7 @@ from oracle.restarts.plan import WAYS
 from oracle.restarts.training import wrong_training
 from oracle.restarts.trial import Trial
 
-_REASON_FOR_REPLAY = re.compile(r"replays .*, as |the run is finished, .* so the script runs again")
+_REASON_FOR_REPLAY = re.compile(r"replays .*, as ")
 
 
 def judge(trial: Trial) -> Verdict:
