@@ -38,6 +38,8 @@ class Save:
     """The value that the variable of the script's loop over epochs has in the run's first epoch, if that is known."""
     loop_epochs: int = 0
     """The run's epochs at the end of that loop; 0 if not known."""
+    target: int = 0
+    """The run's target in samples; 0 if it had none."""
 
 
 def add_save(folder: Path, save: Save) -> None:
@@ -82,6 +84,6 @@ def _line(save: Save) -> str:
 
 
 def _is_sound(save: Save) -> bool:
-    numbers = save.steps, save.samples, save.extra, save.epochs, save.loop_start or 0, save.loop_epochs
+    numbers = save.steps, save.samples, save.extra, save.epochs, save.loop_start or 0, save.loop_epochs, save.target
     are_counts = all(type(number) is int and 0 <= number < MAX_NUMBER for number in numbers)
     return are_counts and save.extra <= save.samples and type(save.weights) is type(save.optimizer) is list

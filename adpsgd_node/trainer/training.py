@@ -63,9 +63,10 @@ class Restored:
     """See `Go.edits`."""
     saved_epochs: int | None = None
     is_at_save: bool = False
+    saved_progress: tuple[int, ...] = ()
     loop_start: int | None = None
     loop_epochs: int = 0
-    """See `Go` for these four; None stands for its empty values."""
+    """See `Go` for these five; None stands for its empty values."""
 
     def with_origin(self, go: Go) -> Restored:
         """Add what the daemon has said of the model and the run."""
@@ -76,6 +77,7 @@ class Restored:
             edits=go.edits,
             saved_epochs=next(iter(go.saved_epochs), None),
             is_at_save=go.is_at_save,
+            saved_progress=go.saved_progress,
             loop_start=next(iter(go.loop_start), None),
             loop_epochs=go.loop_epochs,
         )

@@ -252,6 +252,8 @@ class Go:
     """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""
     is_at_save: bool = False
     """Whether the run's model is that of this checkpoint, so that the script has nothing to catch up with."""
+    saved_progress: Annotated[tuple[int, ...], many(AS_IS, 2)] = ()
+    """The run's progress and target when the script saved this checkpoint; empty if it has loaded none."""
     loop_start: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     loop_epochs: int = 0
     """What the script's saves say of its loop; see `Save`. Empty and 0: not known."""

@@ -21,7 +21,7 @@ from support.node_process import PATIENCE_S, NodeProcess, Nodes
 pytestmark = pytest.mark.timeout(600)
 
 TAKEN = "the script's own checkpoint is newer"
-SLOW_KINDS = ("remaining", "counter", "bare", "joined", "accelerate", "transformers", "lightning")
+SLOW_KINDS = ("remaining", "counter", "bare", "steps_left", "joined", "accelerate", "transformers", "lightning")
 
 
 @pytest.fixture

@@ -67,6 +67,13 @@ class Script:
             if (step + 1) % STEPS == 0:
                 self._save((step + 1) // STEPS)
 
+    def steps_left(self) -> None:
+        done = self._load()
+        for step in range((EPOCHS - done) * STEPS):
+            self._step({"rows": torch.ones(BATCH, 4) + 0 * torch.rand(1)})
+            if (step + 1) % STEPS == 0:
+                self._save(done + (step + 1) // STEPS)
+
     def joined(self, join: Callable[..., Any]) -> None:
         first = self._load()
         with join(self.model, self.optimizer) as node:

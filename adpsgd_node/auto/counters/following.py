@@ -371,6 +371,11 @@ class CounterDriver(EpochDriver):
             resumed = laps and laps * (self._position - self._lap_began + counter.steps_left(counter.ends[0]))
         else:
             resumed = (site.first - (0 if site.is_loop else site.increment)) // counter.growth
+        if resumed <= 1 and (final := next((end for end in counter.ends if end.is_final), None)):
+            # A loop such as `range(steps - done)` is shorter than it was at the script's save, by about what was done.
+            done, before = map(self.loop.steps.steps_at, self.loop.restored.saved_progress or (0, 0))
+            missing = before - self._position - counter.steps_left(final)
+            return missing if abs(missing - done) < done / 4 else 0
         # A loop may count from 1. And a target may be what is left of the loop, or lie below its first value.
         length = self.loop.counter_step().length
         is_rest = any(length == self._position + counter.steps_left(end) for end in counter.ends if end.is_final)

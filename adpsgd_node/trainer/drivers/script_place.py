@@ -52,6 +52,7 @@ class ScriptPlace:
             "steps": max(run.steps, self._others[0] + self._header.step),
             "samples": max(run.samples, self._others[1] + self._header.samples),
             "extra": max(0, run.extra_samples),
+            "target": run.weighted_target or 0,
             "epochs": 0 if passes.current is None else passes.epoch + passes.current.closed,
         }
         if 0 < (passes.epoch + 1) * passes.epoch_samples <= place["samples"] - place["extra"]:
