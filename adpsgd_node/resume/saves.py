@@ -59,9 +59,9 @@ def read_saves(folder: Path) -> list[Save]:
     with contextlib.suppress(OSError), (folder / SAVES_FILE).open("rb") as file:
         for line in file.read(2 * MAX_FILE_BYTES).splitlines():
             with contextlib.suppress(ValueError, TypeError, RecursionError):
-                match json.loads(line):
-                    case {"format": version, **fields} if version == FORMAT and _is_sound(save := Save(**fields)):
-                        saves.append(save)
+                fields = {**json.loads(line)}
+                if fields.pop("format", None) == FORMAT and _is_sound(save := Save(**fields)):
+                    saves.append(save)
     return saves
 
 

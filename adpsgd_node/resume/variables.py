@@ -45,7 +45,7 @@ class LoopVariables:
         for variable, present in found:
             value = Value(place=list(variable.place), role=variable.role.value, in_place=variable.in_place)
             # The script may plot one history over another of the same length, or look its entries up there.
-            group = _length(present) if variable.role is Role.HISTORY else variable.group
+            group: object = _length(present) if variable.role is Role.HISTORY else variable.group
             encoder = Encoder(room, weights)
             try:
                 value.data, room = encoder.encode(present), encoder.room_bytes

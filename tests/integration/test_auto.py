@@ -119,7 +119,7 @@ for epoch in range(8):
         raise ConnectionError
 print("last epoch", epoch)
 """
-    node = start(nodes, SGD + code, "--auto", "--max-restarts=1")
+    node = start(nodes, SGD + code, "--auto", "--max-restarts=1", "--replay-epochs")
     assert await node.ended() == 0, node.text()
     assert "the script skips epochs 0 to 5" in node.text()
     assert "last epoch 7" in node.text()

@@ -42,14 +42,15 @@ INLINE = re.compile(r"`([^`]+)`")
 END_OF_COMMAND = {"|", "||", "&&", ";", "&", ">", ">>", "<"}
 
 FOREIGN_OPTIONS = {"--build-arg", "--namespace", "--nnodes", "--nodelist", "--ntasks-per-node", "--tee", "-o"}
-"""Options of docker, kubectl, srun, torchrun and mount that documents mention alone."""
+FOREIGN_OPTIONS |= {"--resume", "--ckpt"}
+"""Options of docker, kubectl, srun, torchrun, mount and users' scripts that documents mention alone."""
 FOREIGN_NAMES = {
     *("ContainerCreating", "GraceTime", "KillWait", "CONFIG_SCHED_INFO", "PR_SET_CHILD_SUBREAPER", "WANDB_MODE"),
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
-    *("update_bn", "safetensors_support", "unflatten_tensor_state_dict"),
+    *("update_bn", "safetensors_support", "unflatten_tensor_state_dict", "resume_from_checkpoint", "load_state"),
 }
-"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch, torchao and GPU providers that this program's source lacks."""
+"""Names of Kubernetes, Slurm, Linux, wandb, PyTorch, its libraries and GPU providers that our source lacks."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
 USERS_FILES |= {"config/train_shakespeare_char.py"}
 """Files of users in examples."""

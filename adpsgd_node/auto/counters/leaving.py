@@ -26,7 +26,7 @@ from adpsgd_node.resume.epochs import content, setup
 from adpsgd_node.resume.epochs.record import Epoch, EpochRecord
 from adpsgd_node.resume.epochs.setup import Finder, Reach, Setup, UnrepeatableError
 from adpsgd_node.resume.epochs.trained_epochs import EpochHost, TrainedEpochs
-from adpsgd_node.resume.epochs.view import Viewer
+from adpsgd_node.resume.epochs.view import Viewer, once_per_class
 from adpsgd_node.resume.plain_json import Encoder, decode
 from adpsgd_node.resume.snapshot import MAX_DATA_BYTES
 from adpsgd_node.source.liveness import dead_variables
@@ -151,7 +151,14 @@ class EpochLeaving:
         frame, scope = outer.running.frame, outer.running.scope
         names = LoopNames(outer.node, scope.file, SOURCES)
         dead = dead_variables(outer.node, scope.node.body, frame.f_code)
-        return Reach(frame=frame, dead=dead, names=names, viewer=Viewer(names), in_checkpoints=self._saved)
+        return Reach(
+            frame=frame,
+            dead=dead,
+            names=names,
+            viewer=Viewer(names),
+            in_checkpoints=self._saved,
+            counters=lambda: self._loop.driver.counted()[1],
+        )
 
     def _start(self, stack: Stack) -> str:
         """Return a digest of the settings that the script may have changed without an edit, as by its environment."""
@@ -245,7 +252,7 @@ def _catching(scope: Any) -> list[ast.Try]:
     return [node for node, caught in kinds if node.finalbody or "BaseException" in "".join(caught)]
 
 
-@functools.cache
+@once_per_class
 def _arguments(optimizer: type) -> frozenset[str]:
     """Return the names of the settings that the constructors of an optimizer take."""
     constructors = (vars(base)["__init__"] for base in optimizer.__mro__[:-1] if "__init__" in vars(base))

@@ -83,7 +83,7 @@ def _tensor_digest(tensor: torch.Tensor) -> tuple[int, int]:
         span = 1 + sum((size - 1) * stride for size, stride in zip(values.shape, values.stride(), strict=True))
         values = values.as_strided((SAMPLE,), ((span - 1) // (SAMPLE - 1),))
     copy = torch.empty(values.numel(), dtype=values.dtype, device="cpu").copy_(values.reshape(-1))
-    return writes, zlib.crc32(copy.view(torch.uint8).numpy())
+    return writes, zlib.crc32(copy.view(torch.uint8).numpy().data)
 
 
 def _flat(state: Any) -> Any:

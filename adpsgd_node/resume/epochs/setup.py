@@ -62,6 +62,8 @@ class Reach:
     viewer: Viewer
     in_checkpoints: Callable[[], Collection[int]]
     """Returns the `identity` of each tensor and parameter group whose values the node's checkpoints have."""
+    counters: Callable[[], Collection[str]]
+    """Returns the last names of the variables that follow the run."""
 
     def roots(self) -> dict[Key, Any]:
         """Return the objects at which paths begin."""
@@ -134,6 +136,7 @@ class Setup:
         """Return what has changed in these objects, as JSON for `apply`. Raises `UnrepeatableError`."""
         saved, changes = self._reach.in_checkpoints(), []
         encoder, of_signals = _SharingEncoder(self, saved), _in_signal_handlers()
+        limited = self._reach.names.limited_counts.difference(self._reach.counters())
         for seen in self._seen.values():
             self._check_readable(seen, saved)
             for action, key, value in self._changes_of(seen, saved):
@@ -143,6 +146,9 @@ class Setup:
                 is_request = value is True or (type(value) is int and seen.view.fields.get(key, 0) is None)
                 if last in self._reach.names.time_limits or (is_request and last in of_signals):
                     continue
+                old = seen.view.fields.get(key)
+                if last in limited and type(old) is type(value) is int and abs(value - old) > 1:
+                    raise UnrepeatableError(f"`{name}` may limit the steps of each start, or those of the training")
                 try:
                     changes.append([seen.path, action, key, encoder.encode(value)])
                 except (NotPlainError, ModelAliasError) as error:
@@ -288,6 +294,6 @@ def _clocks() -> tuple[float, float]:
 def _in_signal_handlers() -> set[object]:
     """Return the names and keys that the script's signal handlers use."""
     handlers = map(signal.getsignal, (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP))
-    codes = [handler.__code__ for handler in handlers if hasattr(handler, "__code__")]
+    codes = [handler.__code__ for handler in handlers if callable(handler) and hasattr(handler, "__code__")]
     codes = [code for code in codes if code.co_filename in SOURCES]
     return {name for code in codes for name in (*code.co_names, *code.co_freevars, *code.co_consts)}

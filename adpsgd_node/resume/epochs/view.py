@@ -24,7 +24,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -59,6 +59,12 @@ _OF_TORCH = frozenset({"_iterator", "_opt_called", "_flat_weights", "_flat_weigh
 _MEMBERS = ("_parameters", "_buffers", "_modules")
 
 Key = str | int
+T = TypeVar("T")
+
+
+def once_per_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    """Cache a function of a class. mypy does not accept a class as the argument of a `functools.cache`."""
+    return functools.cache(function)
 
 
 class Access(enum.Enum):
@@ -78,7 +84,7 @@ class Access(enum.Enum):
 class View:
     """One object at one moment."""
 
-    fields: Mapping[Key, Any]
+    fields: Mapping[Any, Any]
     access: Access = Access.SET
     content: Any = None
     """`content.Items` or a `content.digest`; None for an object that has only fields."""
@@ -90,7 +96,7 @@ class Process:
     """Stands for the global settings that change what a training computes."""
 
 
-@functools.cache
+@once_per_class
 def is_value(kind: type) -> bool:
     """Return whether the objects of a class never change, so that `==` compares them."""
     return issubclass(kind, _VALUES)
@@ -134,7 +140,7 @@ class Viewer:
             (type, self._class),
             (types.FunctionType, _function),
             (types.ModuleType, lambda module: View({"__dict__": object.__getattribute__(module, "__dict__")})),
-            (types.FrameType, lambda frame: View({**local_variables(frame)})),
+            (types.FrameType, lambda frame: View(local_variables(frame))),
             (types.CellType, _cell),
             ((types.BuiltinMethodType, types.MethodWrapperType), lambda method: View({"__self__": method.__self__})),
             (weakref.ref, lambda _: View({})),
@@ -239,7 +245,7 @@ def _with_digest(thing: Any) -> View:
     return View({}, Access.SAMPLE if is_large else Access.SET, content.digest(thing))
 
 
-def tensor_settings(tensor: torch.Tensor) -> dict[Key, Any]:
+def tensor_settings(tensor: torch.Tensor) -> dict[str, Any]:
     """Return what a checkpoint does not have of a tensor."""
     hooks = _hooks(tensor._backward_hooks or {}) + _hooks(tensor._post_accumulate_grad_hooks or {})
     flags = {name: value for name, value in vars(tensor).items() if is_value(type(value))}
@@ -259,7 +265,7 @@ def _hooks(hooks: Mapping[Any, Any]) -> tuple[Any, ...]:
 
 def _is_of_node(function: Any) -> bool:
     """Return whether a function is the node's, also inside a wrapper."""
-    while inner := _own_dict(function).get("__wrapped__") or (type(function) is functools.partial and function.func):
+    while inner := function.func if type(function) is functools.partial else _own_dict(function).get("__wrapped__"):
         function = inner
     owner = function if type(function) in (types.FunctionType, types.MethodType) else type(function)
     return str(owner.__module__).startswith("adpsgd_node.")
@@ -278,7 +284,7 @@ def _own_dict(thing: Any) -> dict[str, Any]:
         return {}
 
 
-@functools.cache
+@once_per_class
 def _slots(kind: type) -> dict[str, Any]:
     members = (member for base in kind.__mro__ for member in vars(base).items())
     return {name: slot for name, slot in members if type(slot) is types.MemberDescriptorType and name != "__dict__"}
@@ -331,7 +337,7 @@ def _loader(loader: DataLoader[Any]) -> View:
 
 
 def _function(function: types.FunctionType) -> View:
-    fields: dict[Key, Any] = {"__globals__": function.__globals__}
+    fields: dict[Any, Any] = {"__globals__": function.__globals__}
     if function.__code__.co_filename not in SOURCES:
         return View(fields | _only(vars(function), ["__wrapped__"]), Access.COMPARE)
     fields |= {"__defaults__": function.__defaults__, "__kwdefaults__": function.__kwdefaults__, **vars(function)}

@@ -40,7 +40,8 @@ class BaseDriver(LoopDriver):
         is_rest = left > 0 and 2 * abs(run.target - left) < size
         if saved is None and (is_rest or 0 < run.target <= samples or not loop.stops_alone):
             return False
-        if run.progress and samples - run.progress > doubt + max(SMALL_LEAD * samples, loop.steps.samples_at(2)):
+        has_model = run.progress > loop.steps.samples
+        if has_model and samples - run.progress > doubt + max(SMALL_LEAD * samples, loop.steps.samples_at(2)):
             self._report_lead(samples, run.progress)
         return True
 

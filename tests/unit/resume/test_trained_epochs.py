@@ -124,6 +124,7 @@ HIDDEN = {
     "`own.level`": script("import threading\nown = threading.local()\nown.level = 0", "own.level += 1", "own.level"),
     "`os.environ`": script("", "os.environ['LEVEL'] = str(epoch)", "os.getenv('LEVEL')"),
     "`shared._obj.value`": script("shared = multiprocessing.Value('i')", "shared.value += 1", "shared.value"),
+    "`made` may limit": script("made = 0", step="if (made := made + 1) == 99: raise SystemExit"),
     "changes the model": script(before="model.bias.data += 1"),
     "`finally`": "for epoch in range(6):\n    try:\n        for batch in loader: learn(0)\n    finally: note(epoch)",
     "one training pass in each": "for stage in range(1):" + textwrap.indent(script(), "    "),
@@ -166,6 +167,16 @@ def test_the_script_of_a_finished_run_leaves_all_epochs_but_its_last(machine: Ma
     machine.start(source)
     assert machine.start(source, before=60, target=60) == ([], list(range(first, 6)))
     assert said in machine.said[0]
+
+
+@pytest.mark.parametrize(("name", "value", "effect"), [("TRACKERS", ["library"], "to library"), ("LONG_S", 0, "takes")])
+def test_a_long_or_tracked_replay_is_explained(machine: Machine, monkeypatch, name: str, value, effect: str) -> None:
+    monkeypatch.setattr("adpsgd_node.trainer.reporting.skipped_epochs.TRACKERS", ())
+    monkeypatch.setattr(f"adpsgd_node.trainer.reporting.skipped_epochs.{name}", value)
+    machine.start(script(), before=40, stop=41)
+    (advice,) = machine.said[1:]
+    assert effect in advice
+    assert "epoch_is_skipped" in advice
 
 
 def test_after_a_kill_the_script_gets_the_data_of_its_checkpoints_epoch(machine: Machine) -> None:

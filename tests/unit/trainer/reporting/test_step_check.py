@@ -39,7 +39,8 @@ def joined(script, epochs=4, before=0, others=0, **options):
     return node.loader(DataLoader(range(SIZE), BATCH, shuffle=True))
 
 
-def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said, capsys):
+def test_skipped_epochs_are_explained_once_and_shown_to_the_script(script, said, capsys, monkeypatch):
+    monkeypatch.setattr("adpsgd_node.trainer.reporting.skipped_epochs.TRACKERS", ())  # other tests import some
     loader, skipped = joined(script, before=3 * SIZE), []
     for _ in range(4):
         script.train(loader)
