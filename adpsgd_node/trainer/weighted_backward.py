@@ -94,10 +94,10 @@ def _accumulators(roots: list[Any]) -> set[Any]:
     # A root without a gradient is left for `backward` to refuse, in its own words.
     edges = [get_gradient_edge(root) if getattr(root, "requires_grad", False) else root for root in roots]
     nodes = [edge.node for edge in edges if isinstance(edge, GradientEdge)]
-    seen = {None, *nodes}
+    seen = set(nodes)
     for node in nodes:
         for below, _ in node.next_functions:
-            if below not in seen:
+            if below is not None and below not in seen:
                 seen.add(below)
                 nodes.append(below)
     return {node for node in nodes if type(node).__name__ == "AccumulateGrad"}
