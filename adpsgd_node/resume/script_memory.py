@@ -304,6 +304,11 @@ class ScriptMemory:
         if self._files is not None and self._is_catching_up:
             if is_first:  # that code may read a file that the script has begun again before its loop
                 self._files.put_back()
+            # Restored any later, such a snapshot would replace the newer data from the record of this epoch.
+            if (snapshot := self._awaited) is not None and 0 <= snapshot.epoch <= (point := self._host.point()).epoch:
+                self._read_loop(point, again=False)
+                self._restore(self._files, snapshot, point)
+                self._files.lacks_entry = None
             self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def counter_moved(self) -> None:
@@ -370,11 +375,12 @@ class ScriptMemory:
         files.changed = dict.fromkeys(newer)
         if 0 <= snapshot.epoch == point.epoch and not self._is_outside:
             # A stop after an epoch's last step leaves the rest of that epoch to this start, which has the right model.
-            unchanged, has_logged = (
-                snapshot.stamps.keys() - newer,
-                not all(map(is_model, filter(os.path.exists, newer))),
+            unchanged = snapshot.stamps.keys() - newer
+            logged = {path for path in newer if os.path.exists(path) and not is_model(path)}
+            # A new log, such as a dated one, continues a file that this start does not write.
+            files.lacks_entry = lambda path: (
+                path in unchanged if path in files.earlier else logged <= files.journal.paths.keys()
             )
-            files.lacks_entry = lambda path: path in unchanged if path in files.earlier else not has_logged
         self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
 
     def _why_no_best(self, files: KeptFiles, snapshot: Snapshot) -> str:

@@ -413,7 +413,12 @@ class Rates:
             called=lambda: calls.called(self._run()),
         )
         self._calls[follower] = calls
-        if named or (self._restored.rates and not self._steps.tried):
+        is_overwritten = self._restored.rates and not self._steps.tried
+        if is_overwritten and own_position and self._restored.by_script and is_unchanged():
+            # The script's own checkpoint also has the changes by hand that followed its scheduler's last call.
+            for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
+                schedule.write_rates(optimizer, rates)
+        elif named or is_overwritten:
             follower.rewind()  # a checkpoint may have changed the rates
         else:
             follower.catch_up()
