@@ -252,6 +252,7 @@ class ScriptMemory:
             files.put_back()
         else:
             files.put_models_back(recent)
+        files.allows_removal = self._awaited is None and 0 <= self._last.epoch < point.epoch
         files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
 
@@ -325,7 +326,7 @@ class ScriptMemory:
         files.put_back()
         can_restore = self._variables is not None and self._sees_variables()
         if can_restore and snapshot is not None and not snapshot.step and snapshot.epoch == epoch:
-            self._restore(files, snapshot, self._host.point())
+            self._restore(files, snapshot, self._host.point()._replace(epoch=epoch))
 
     def forbids_exit(self, file: str, line: int) -> bool:
         """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""

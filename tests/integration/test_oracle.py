@@ -21,7 +21,17 @@ BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 IN_CI = {"no event": 9, "a drained node": 31, "a killed node": 3, "a counted loop after a restart": 45}
 """Seeds whose scripts need no framework."""
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
-HARD_RESTARTS = {"an attribute of the data set": 165, "an older history": 132, "a newer plateau": 40}
+HARD_RESTARTS = {
+    "a snapshot that is older than the left epochs": 29,
+    "a dated log of an interrupted epoch": 48,
+    "a cut by hand in the script's checkpoint": 69,
+    "rotation in missed epochs": 107,
+    "a history beyond the script's checkpoint": 110,
+    "--resume after the last step": 147,
+    "an attribute of the data set": 165,
+    "an older history": 132,
+    "a newer plateau": 40,
+}
 
 
 @pytest.mark.extended

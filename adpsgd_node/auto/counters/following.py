@@ -253,10 +253,13 @@ class CounterDriver(EpochDriver):
     # Leaving trained epochs
 
     def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:
-        if self._leaving is None or not self._in_trainer():
-            return
-        self._leaving.first_batch(this, at_join=at_join)
-        if self._has_left_epochs and self._main is None and not (loop := self.loop).steps.made:
+        loop = self.loop
+        if self._leaving is not None and self._in_trainer():
+            self._leaving.first_batch(this, at_join=at_join)
+        if this.after_end and this.shape is not None and not (self._steps or self._has_left_epochs or loop.is_leaving):
+            # In a finished run, no step reports the replay.
+            loop.check.restart.replays(range(this.epoch, loop.run().progress // this.shape.size), 0)
+        if self._has_left_epochs and self._main is None and not loop.steps.made:
             # A pass has batches to spare for only as many no-op steps as the run has made in its epoch.
             spare = loop.counter_step().done - loop.steps.steps_at(this.epoch * loop.epoch_samples)
             self._waits_until = self._steps + spare

@@ -176,12 +176,10 @@ class EpochLeaving:
             plans = [(range(0), obstacle)]
         start = loop.decide(lambda: max(epochs.start for epochs, _ in plans))
         self._to_leave = range(start, loop.decide(lambda: min(epochs.stop for epochs, _ in plans)))
-        # In a finished run, the node detaches after the first replayed epoch, and no step reports the replay.
-        replays_all = loop.run().ended and first.number not in self._to_leave
-        self._to_leave = range(0) if replays_all else self._to_leave
+        # In a finished run, the node detaches after the first replayed epoch.
+        if loop.run().ended and first.number not in self._to_leave:
+            self._to_leave = range(0)
         loop.check.restart.plan(self._to_leave, next((obstacle for _, obstacle in plans if obstacle), ""))
-        if replays_all:
-            loop.check.restart.replays(range(first.number, loop.run().progress // loop.epoch_samples), 0)
 
     # The node's state
 

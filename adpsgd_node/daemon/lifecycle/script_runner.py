@@ -130,6 +130,7 @@ class ScriptRunner:
     async def _run_script(self, supervisor: Supervisor) -> None:
         """Run the script to its final end, unless this node's work is done already."""
         if not await self._has_work():
+            await self._put_files_back()
             self.already_finished = self._node.run_store.finished_error(self._node.script)
             self.is_over = True
             self._node.watch.notify()
@@ -138,13 +139,16 @@ class ScriptRunner:
             self.exit = await supervisor.run()
         except AdpsgdError as error:
             self._node.fail(error)
-        if (folder := self._node.checkpointing.folder / SCRIPT_FOLDER).joinpath(ASIDE_FOLDER).exists():
-            for problem in await in_thread(lambda: put_all_back(folder)):  # the script was killed while it skipped
-                self._log.warning(problem)
+        await self._put_files_back()
         if self._link_task is not None:  # the script's last message says how the run ended
             await asyncio.wait({self._link_task}, timeout=LINK_END_S)
         self.is_over = True
         self._node.watch.notify()
+
+    async def _put_files_back(self) -> None:
+        if (folder := self._node.checkpointing.folder / SCRIPT_FOLDER).joinpath(ASIDE_FOLDER).exists():
+            for problem in await in_thread(lambda: put_all_back(folder)):  # the script was killed while it skipped
+                self._log.warning(problem)
 
     async def _has_work(self) -> bool:
         """Return whether the run has more to train, or the same command has not ended well after the training."""
@@ -152,7 +156,8 @@ class ScriptRunner:
         store.supervises, command = True, node.training.script_command
         if store.script_is_due:
             changes = await in_thread(partial(experiment.changes, command))
-            store.repeats_script = store.record.script in ("", node.script) if changes is None else not changes.command
+            is_same = store.record.script in ("", node.script)
+            store.repeats_script = is_same if changes is None else not changes.without_resuming().command
         if not await confirm_finished_with_peers(node):
             return True
         if not store.repeats_script:

@@ -47,6 +47,10 @@ class Changes:
     def __bool__(self) -> bool:
         return bool(self.files or self.command)
 
+    def without_resuming(self) -> Changes:
+        """Leave out the options by which scripts resume from a checkpoint of their own."""
+        return replace(self, command=tuple(name for name in self.command if not _RESUMING.fullmatch(name)))
+
     def __str__(self) -> str:
         return join_names(list(dict.fromkeys((*self.files, *self.command))), MAX_NAMED)
 
@@ -100,9 +104,7 @@ class Experiment:
             changes = _between(before, record.program, record.code)
             changes = replace(changes, files=(*changes.files, *self._added_or_removed(before, record)))
             if resumes:
-                changes = replace(
-                    changes, command=tuple(name for name in changes.command if not _RESUMING.fullmatch(name))
-                )
+                changes = changes.without_resuming()
             record = replace(record, edits=before.edits + bool(changes))
             if changes and trained:
                 self._warn(changes, finished=finished)

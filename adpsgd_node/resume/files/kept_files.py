@@ -74,6 +74,8 @@ class KeptFiles:
         self.on_change: Callable[[Change], None] = lambda _: None
         self.lacks_entry: Callable[[str], bool] | None = None
         """Returns whether a log lacks the epoch that the script skips, so that the next `put_back` leaves it alone."""
+        self.allows_removal = False
+        """Whether the script is past its own epochs, and may rotate a file away that is still protected."""
         self._earlier_folders = _folders_of(self.earlier)
         self._is_restart = bool(self.earlier) or not self.record.is_complete
         self._repeats = self._skips = False
@@ -110,7 +112,8 @@ class KeptFiles:
             is_new = path not in self.journal.paths and (is_draft or is_useless or not os.path.lexists(path))
             # A temporary file of native code must not come back once the script has renamed or removed it.
             is_consumed = not (writes or is_draft or self.knows_origin(path))
-            is_undone = not (is_useless or is_consumed) and self._is_undone(path, change)
+            is_rotated = self.allows_removal and change is Change.UNLINK and not (writes or path in self.journal.paths)
+            is_undone = not (is_useless or is_consumed or is_rotated) and self._is_undone(path, change)
             if is_new and writes and self.has_joined:
                 self.created.add(path)
             if is_new and is_undone and change is not Change.APPEND:

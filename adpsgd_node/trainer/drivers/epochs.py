@@ -27,6 +27,10 @@ class EpochDriver(BaseDriver):
         if count is not None and (known := _epoch_by_saves(count, loop.restored)) is not None:
             place.resumed_epoch = known * self.begin_at(known * size)
             return known, True
+        # A notebook's cell that runs again has a trained optimizer, but begins the run's whole loop again.
+        whole = loop.restored.loop_epochs or loop.passes.epochs_at(loop.run().target)
+        if count and (count.is_at_written_start or not count.value) and 0 < count.left == whole and not scheduled:
+            return 0, False
         has_loaded = loop.restored.by_script or CONFIG_FILES.may_have_read_model()
         # Some scripts step their scheduler before each pass, which puts it one ahead of the completed epochs.
         if count is not None and scheduled:
