@@ -25,6 +25,7 @@ HARD_RESTARTS = {
     "a snapshot that is older than the left epochs": 29,
     "a dated log of an interrupted epoch": 48,
     "a cut by hand in the script's checkpoint": 69,
+    "a plateau's cut after the script's checkpoint": 74,
     "rotation in missed epochs": 107,
     "a history beyond the script's checkpoint": 110,
     "--resume after the last step": 147,

@@ -428,6 +428,7 @@ class Rates:
         if any(one.scheduler is scheduler for one in self._plateaus):
             return
         edited = any(step is not None and not step.rates for step in self._before_stop)
+        edited &= not self._restored.by_script  # the learning rate of the script's own checkpoint is no edit
         # After an earlier `join` of the script, the run's state is that of an earlier stage's scheduler.
         channel = UNSHARED if self._plateaus or self._steps.passes.earlier_epochs else self._channel
         self._plateaus.append(
