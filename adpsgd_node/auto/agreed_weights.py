@@ -1,4 +1,4 @@
-"""Tell the weights on which the nodes have agreed from others, such as those of a node's own best epoch."""
+"""Distinguish the weights on which the nodes have agreed from others, such as those of a node's own best epoch."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class SavedModels:
         tell(f"the script's last saved model, {last.path}, {when}, so it is this node's own model. {where}")
 
     def _other_weights(self, last: _Save | None) -> str:
-        """Say where the script has put other weights in place of its trained ones; empty if it has not."""
+        """Return where the script has put other weights in place of its trained ones; empty if it has not."""
         if self._loaded_early:
             return "the script has loaded other weights after its last step, which went into the final averaging"
         if last is not None and last.differs:

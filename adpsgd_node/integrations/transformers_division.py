@@ -168,7 +168,7 @@ class DividedTrainer:
         return control
 
     def _log_counted(self, loss_sum: Any, *given: Any, **named: Any) -> None:
-        """Take an uncounted step out of the sum of losses, which the logs divide by the steps that were counted."""
+        """Remove an uncounted step from the sum of losses, which the logs divide by the steps that were counted."""
         if self._repeats:
             loss_sum.zero_() if self._counted_loss is None else loss_sum.copy_(self._counted_loss)
         self._plain._maybe_log_save_evaluate(self._trainer, loss_sum, *given, **named)

@@ -79,7 +79,7 @@ def changed_since(snapshot: Snapshot, written: list[str], at_start: Mapping[str,
 
 
 def renew_stamps(snapshot: Snapshot, *, except_for: Collection[str]) -> None:
-    """Take the stamps of the files that were put back, as some shares cannot give a file its earlier time."""
+    """Update the stamps of the files that were put back, as some shares cannot give a file its earlier time."""
     snapshot.stamps |= {path: _stamp(path) for path in snapshot.stamps if path not in except_for}
 
 

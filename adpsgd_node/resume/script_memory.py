@@ -435,7 +435,7 @@ class ScriptMemory:
         return self.outer_loop is None or self.outer_loop.is_running
 
     def _before_file_access(self) -> None:
-        """Let the driver report the loop's end in time, as the script may be about to load its best model."""
+        """Ask the driver whether the loop has ended, as the script may be about to load its best model."""
         if self._thread == (os.getpid(), threading.get_ident()) and not self._is_outside:
             self._host.report_loop_end()
 

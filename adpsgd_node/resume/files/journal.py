@@ -72,7 +72,7 @@ class Journal:
         self._lock = threading.RLock()  # scripts also save in threads
 
     def adopt(self) -> None:
-        """Take on the notes of other processes."""
+        """Adopt the notes that other processes have written."""
         for file in aside_files(self.folder):
             self._list(file)
 

@@ -335,7 +335,7 @@ class KeptFiles:
             self._add(path)
 
     def _await_writers(self) -> None:
-        """Let the replay's last entries reach their files. TensorBoard, for one, writes them in a thread."""
+        """Wait until the replay's last entries reach their files. TensorBoard, for one, writes them in a thread."""
         self._writes.pop(threading.get_ident(), None)
         for _ in range(MAX_QUIET_WAITS):
             if not self._writes:

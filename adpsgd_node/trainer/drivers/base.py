@@ -46,7 +46,7 @@ class BaseDriver(LoopDriver):
         return True
 
     def _report_lead(self, samples: int, progress: int) -> None:
-        """Say that the script resumes beyond the run's model, and end it if the run would then lack that training."""
+        """Warn that the script resumes beyond the run's model, and end it if the run would then lack that training."""
         loop = self.loop
         lead = f"the script resumes at {samples} samples, but the run's model has only {progress}"
         remedy = (
