@@ -63,7 +63,7 @@ from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_sample_news
 
 GOSSIP_S = 1.0
-"""Mean time between two gossip calls to a random peer."""
+"""Mean time between two rounds of gossip."""
 CALL_TIMEOUT_S = 2.0
 FOUND_AFTER_S = 5.0
 """If no node assigns samples for this long, the first by name of the nodes that want samples becomes the assigner."""
@@ -162,6 +162,8 @@ class SampleSharing:
         self._takers: RecentDict[int, NodeId] = RecentDict(MAX_GIFTS)
         """The peers whose reports were last shown to the trainer, by their lanes."""
         self._gossips = False
+        self._was_called = False
+        """Whether a peer has called this node since its last round of gossip."""
         self._log = EventLog("samples")
 
     def follow(self) -> None:
@@ -309,7 +311,8 @@ class SampleSharing:
         protocol.trained(used, now, header.assigned.trained_early)
         protocol.counted = self._without_repeats().samples
         pop_first(self._pending, used)
-        protocol.returned(pop_first(self._pending, released))
+        if released:
+            protocol.returned(pop_first(self._pending, released))
 
     def counters(self) -> Totals:
         """Return the steps, samples and extra samples that this node adds to the run's progress.
@@ -380,7 +383,7 @@ class SampleSharing:
         check_caller_name(news.source.name)
         if news.run_id != self._run_id:
             raise WireError(f"{news.source.name} belongs to run {news.run_id!r}, this node to run {self._run_id!r}")
-        answer = None
+        answer, self._was_called = None, True
         if self._hear(news) and news.ask is not None:
             assert self._protocol is not None, "else it hears nothing"
             for effect in self._protocol.handle(Asked(news.ask), asyncio.get_running_loop().time()):
@@ -516,9 +519,12 @@ class SampleSharing:
 
     async def _gossip(self) -> None:
         """Exchange gossip with a random peer about every `GOSSIP_S`, for as long as samples are shared."""
+        skips = False
         while self._enabled:
             self._follow_members()
-            if peers := self._callable_peers():
+            # A peer's call has carried news both ways. Every second round still calls, so that all pairs meet.
+            skips, self._was_called = self._was_called and not skips, False
+            if not skips and (peers := self._callable_peers()):
                 await self._call(self._rng.choice(peers).address, self._news())
             self._found_if_nobody_does()
             self.follow()

@@ -64,6 +64,14 @@ class NumpyKernels(Kernels):
             if newest is not None:
                 np.add(part, newest[block], out=part)
 
+    def outer_step(self, step: Vector, values: Vector, anchor: Vector, momentum: float) -> bool:
+        with np.errstate(over="ignore", invalid="ignore"):
+            for block in _blocks(step, values, anchor):
+                present = values[block].copy()
+                np.multiply(present - anchor[block], np.float32(momentum), out=step[block])
+                anchor[block] = present
+        return bool(np.isfinite(step).all())
+
     def apply_deltas(
         self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
     ) -> None:

@@ -19,6 +19,9 @@ class CompiledKernels(Kernels):
     def fill_view(self, view: Vector, live: Vector, received: Vector, applied: Vector, newest: Vector | None) -> None:
         _fused.fill_view(view, live, received, applied, newest)
 
+    def outer_step(self, step: Vector, values: Vector, anchor: Vector, momentum: float) -> bool:
+        return _fused.outer_step(step, values, anchor, momentum)
+
     def apply_deltas(
         self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
     ) -> None:

@@ -169,6 +169,29 @@ CLONES static void apply_deltas(float *restrict live, const float *restrict rece
     }
 }
 
+#define INFINITE_BITS 0x7f800000
+
+/* step = (values - anchor) * momentum; anchor = values. Returns whether all of `step` is finite. The trainer may write
+ * `values` meanwhile, so each element is read only once. */
+CLONES static int outer_step(float *restrict step, const float *restrict values, float *restrict anchor, size_t n,
+                             float momentum) {
+    float present[BLOCK];
+    int32_t largest = 0;
+    for (size_t begin = 0, count; begin < n; begin += count) {
+        count = n - begin < BLOCK ? n - begin : BLOCK;
+        memcpy(present, values + begin, count * sizeof(float));
+        IN_THIS_ORDER;
+        for (size_t i = 0; i < count; i++) {
+            float scaled = (present[i] - anchor[begin + i]) * momentum;
+            int32_t size = magnitude(scaled);
+            largest = size > largest ? size : largest;
+            step[begin + i] = scaled;
+            anchor[begin + i] = present[i];
+        }
+    }
+    return largest < INFINITE_BITS;
+}
+
 /* Rounds to nearest, ties to even; NaN stays NaN. */
 CLONES static void round_to_bf16(const float *restrict values, uint16_t *restrict halves, size_t n) {
     for (size_t begin = 0, end; begin < n; begin = end) {
@@ -177,7 +200,7 @@ CLONES static void round_to_bf16(const float *restrict values, uint16_t *restric
         for (size_t i = begin; i < end; i++) {
             int32_t bits = bits_of(values[i]);
             uint32_t rounded = (uint32_t)bits + 0x7fff + ((uint32_t)bits >> 16 & 1);
-            rounded = (bits & 0x7fffffff) > 0x7f800000 ? (uint32_t)bits | 0x400000 : rounded;
+            rounded = (bits & 0x7fffffff) > INFINITE_BITS ? (uint32_t)bits | 0x400000 : rounded;
             halves[i] = (uint16_t)(rounded >> 16);
         }
     }
@@ -422,6 +445,26 @@ static PyObject *py_fill_view(PyObject *self, PyObject *args) {
     Py_RETURN_NONE;
 }
 
+static PyObject *py_outer_step(PyObject *self, PyObject *args) {
+    PyObject *step_object, *values_object, *anchor_object;
+    float momentum;
+    if (!PyArg_ParseTuple(args, "OOOf", &step_object, &values_object, &anchor_object, &momentum))
+        return NULL;
+    Buffers held = {.count = 0};
+    Py_ssize_t n;
+    float *step = take(&held, step_object, 1, sizeof(float), -1, &n);
+    const float *values = step ? take(&held, values_object, 0, sizeof(float), n, NULL) : NULL;
+    float *anchor = values ? take(&held, anchor_object, 1, sizeof(float), n, NULL) : NULL;
+    int finite = 0;
+    if (anchor != NULL) {
+        Py_BEGIN_ALLOW_THREADS
+        finite = outer_step(step, values, anchor, (size_t)n, momentum);
+        Py_END_ALLOW_THREADS
+    }
+    release(&held);
+    return anchor == NULL ? NULL : PyBool_FromLong(finite);
+}
+
 static PyObject *py_apply_deltas(PyObject *self, PyObject *args) {
     PyObject *live_object, *received_object, *applied_object, *new_live_object, *new_applied_object, *commit_object;
     unsigned long long first;
@@ -560,6 +603,7 @@ static PyMethodDef methods[] = {
      "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
     {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow)"},
     {"fill_view", py_fill_view, METH_VARARGS, "fill_view(view, live, received, applied, newest or None)"},
+    {"outer_step", py_outer_step, METH_VARARGS, "outer_step(step, values, anchor, momentum) -> whether it is finite"},
     {"apply_deltas", py_apply_deltas, METH_VARARGS,
      "apply_deltas(live, received, applied, new_live, new_applied, commit, first)"},
     {"round_to_bf16", py_round_to_bf16, METH_VARARGS, "round_to_bf16(values, halves)"},

@@ -89,6 +89,13 @@ class Kernels(ABC):
         """Set `view = (received - applied) + live`, plus `newest` unless that is None."""
 
     @abstractmethod
+    def outer_step(self, step: Vector, values: Vector, anchor: Vector, momentum: float) -> bool:
+        """Set `step = (values - anchor) * momentum; anchor = values`, and return whether all of `step` is finite.
+
+        The trainer may write `values` meanwhile, so each element is read only once.
+        """
+
+    @abstractmethod
     def apply_deltas(
         self, live: Vector, received: Vector, applied: Vector, redo: Vector, commit: Commit, first: int
     ) -> None:

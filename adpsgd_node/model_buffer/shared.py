@@ -154,6 +154,8 @@ class SharedModelBuffer(ModelBuffer):
 
     def read_at(self, chunk: int, offsets: npt.NDArray[np.intp]) -> Vector:
         at, (received, applied) = self.layout.chunks[chunk][0] + offsets, self.published(chunk)
+        if not self.has_pending(chunk):
+            return self.live[at]
         values: Vector = self.live[at] + (received[at] - applied[at])
         return values + self.received_buffers[self._received_buffers[chunk]][at] if self.rebasing(chunk) else values
 

@@ -109,6 +109,19 @@ def test_view_and_application_are_those_of_numpy(kernels: Kernels, length: int, 
 
 
 @pytest.mark.parametrize("length", LENGTHS)
+@pytest.mark.parametrize("last", [1.0, np.nan, -np.inf])
+def test_an_outer_step_moves_the_anchor_and_says_whether_it_is_finite(
+    kernels: Kernels, length: int, last: float
+) -> None:
+    step, present, anchor = (values(length, seed, offset=seed) for seed in range(3))
+    present[-1] = last
+    expected = (present - anchor) * np.float32(0.3)
+    assert kernels.outer_step(step, present, anchor, 0.3) == np.isfinite(last)
+    assert same(step, expected)
+    assert same(anchor, present)
+
+
+@pytest.mark.parametrize("length", LENGTHS)
 def test_rounding_to_bf16_is_to_nearest_even_and_keeps_what_is_no_number(kernels: Kernels, length: int) -> None:
     made = values(length, 5, offset=1)
     with np.errstate(all="ignore"):
@@ -127,6 +140,7 @@ def test_lengths_that_do_not_fit_are_refused_and_nothing_is_written(kernels: Ker
         lambda: kernels.move(total, short, short, 1.0),
         lambda: kernels.move(total, total, short, 1.0),
         lambda: kernels.compare(short, total),
+        lambda: kernels.outer_step(total, total, short, 0.5),
         lambda: kernels.fill_view(total, total, short, total, None),
         lambda: kernels.fill_view(total, total, total, total, short),
         lambda: kernels.apply_deltas(total, total, short, redo, np.zeros(1, np.uint64), 0),

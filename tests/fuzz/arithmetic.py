@@ -81,6 +81,10 @@ CALLS: dict[str, tuple[Callable[[Draw], list[Any]], Call]] = {
         lambda draw: [*(draw.vector() for _ in range(4)), draw.rng.choice((None, draw.vector()))],
         lambda kernels, given: kernels.fill_view(*given),
     ),
+    "outer_step": (
+        lambda draw: [*(draw.vector() for _ in range(3)), draw.rng.random()],
+        lambda kernels, given: kernels.outer_step(*given),
+    ),
     "apply_deltas": (
         lambda draw: [*(draw.vector() for _ in range(3)), np.empty((2, draw.rng.choice((1, 100, 1024))), np.float32)],
         _apply_deltas,

@@ -25,7 +25,8 @@ COUNT_S_PER_MEMBER = 0.002
 CHOOSE_EVERY_S = 1.0
 """Time between two choices of the part, unless the script's offer or the number of nodes changes."""
 CHOOSE_EVERY_STEPS = 8
-"""Fewest steps between two choices of the interval, unless the part or the number of nodes changes."""
+"""Steps between two choices of an interval of up to two steps. A longer interval holds for as many exchanges, unless
+the part or the number of nodes changes, or the gain backs off."""
 
 
 class Controller:
@@ -147,7 +148,8 @@ class Controller:
 
     def interval(self) -> float:
         """Return the steps that should lie between two exchanges of the same parameters."""
-        reasons = self.link.steps // CHOOSE_EVERY_STEPS, self.link.fixed_interval, self._nodes, self.divisor
+        period = CHOOSE_EVERY_STEPS * (1 if self.estimates.backs_off else math.ceil(self._interval / 2))
+        reasons = self.link.steps // period, self.link.fixed_interval, self._nodes, self.divisor
         if reasons != self._interval_chosen_for:
             self._interval, self._interval_chosen_for = best_interval(self._situation(), self.estimates), reasons
         return self._interval

@@ -64,7 +64,8 @@ from adpsgd_node.wire.framing import (
 __all__ = ["ExchangeContext", "ExchangeIO"]
 
 AHEAD_BYTES = 1 << 18
-"""Models up to this size in fp32 are sent before the peer has accepted the exchange."""
+"""Models up to this size in fp32 are sent before the peer has accepted the exchange. On a local network, where
+a declined exchange wastes little, models up to `BULK_BYTES` are, as that saves both daemons a wake-up."""
 
 
 class ExchangeIO(ExchangeHost[Undo]):
@@ -300,7 +301,8 @@ class ExchangeIO(ExchangeHost[Undo]):
 
         Values that wait at a busy peer get old, and averaging old values raises the loss.
         """
-        few = 4 * self.elements <= AHEAD_BYTES and not (open_.count or open_.pieces or open_.bits or open_.own)
+        most_bytes = BULK_BYTES if rate.local else AHEAD_BYTES
+        few = 4 * self.elements <= most_bytes and not (open_.count or open_.pieces or open_.bits or open_.own)
         return few and rate.known and rate.accepts_at_once and not self.waits_for_admission
 
     def _open(self, peer: NodeId, exchange_id: int, coding: Encoding, fraction: float) -> Open:

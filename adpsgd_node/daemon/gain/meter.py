@@ -29,6 +29,7 @@ class GainMeter:
         self.all_choose_interval = True
         """Whether all nodes with the model could choose the interval of exchanges when they were last counted."""
         self._run, self._swim, self._own_change = run, swim, own_change
+        self._gain: Gain | None = None
 
     @property
     def in_use(self) -> bool:
@@ -53,15 +54,23 @@ class GainMeter:
             controller.estimates.ceiling.most = MAX_GAIN if all(member.has_ceiling for member in holders) else SAFE_GAIN
             reference_batch = self._run.state.reference_batch
             controller.count(now, [member.id for member in holders], reference_batch, divides=self.divides)
+            self._gain = None
 
-    def gain(self) -> Gain:
-        """Return the present gain; 1 in a run that does not use it."""
+    def gain(self, *, anew: bool = False) -> Gain:
+        """Return the gain; 1 in a run that does not use it.
+
+        Many parts of the daemon read it, so it is computed once for each count or exchange.
+
+        anew: compute it in any case, as the script's part, its optimizers or the run's progress may have changed.
+        """
         if not self.in_use:
             return Gain()
         self.count()
-        run = self._run
-        self.controller.done = run.state.toward_target(self._swim.progress.totals()) / (run.target_samples or math.inf)
-        return self.controller.gain()
+        if anew or self._gain is None:
+            trained = self._run.state.toward_target(self._swim.progress.totals())
+            self.controller.done = trained / (self._run.target_samples or math.inf)
+            self._gain = self.controller.gain()
+        return self._gain
 
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
@@ -79,6 +88,7 @@ class GainMeter:
             return
         if received.batch is None and self.divides:  # such a version would take divided steps for whole ones
             self._run.note(replace(self._run.state, divide=Mode.ENDED))
+        self._gain = None
         self.controller.exchanged(
             peer, sent or GainSignal(), received, steps_during=steps_during, interval_steps=own_change.interval_steps
         )

@@ -16,11 +16,13 @@ It reaches the trainer like the delta of an exchange, so no training step waits 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import numpy as np
+
 from adpsgd_node.core.exchange.pieces import Span
+from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 
@@ -80,13 +82,9 @@ class OuterMomentum:
             return None
         anchor.moved = [*anchor.moved, span] if step == anchor.step else [span]
         anchor.step = step
-        # The trainer may write the values at any time, so they are read only once.
-        present, earlier = values[span.start : span.stop].copy(), anchor.values[span.start : span.stop]
-        outer_step = present - earlier
-        earlier[:] = present
-        if not math.isfinite(outer_step.sum()):
+        outer_step, part = np.empty(span.elements, np.float32), slice(span.start, span.stop)
+        if not kernels.outer_step(outer_step, values[part], anchor.values[part], self._momentum):
             return None
-        outer_step *= self._momentum
         anchor.version += 1
         return outer_step
 

@@ -18,7 +18,9 @@ from adpsgd_node.model_buffer import SharedModelBuffer
 QUIET_S = 0.25
 """The daemon follows the trainer about this often at least."""
 QUIET_PART = 0.02
-"""The quiet steps of all nodes train at most this part of an epoch, and of the run so far."""
+"""The quiet steps of all nodes train at most this part of the run so far."""
+EPOCH_PART = 0.05
+"""The same for an epoch."""
 LAST_PART = 0.1
 """The same for the rest of the run, so that the script stops at the target."""
 
@@ -34,7 +36,7 @@ def steps_until_wake(
     """
     if not step_s > 0 or not step_samples > 0:
         return 1
-    samples = min(QUIET_PART * min(done, epoch), LAST_PART * left)
+    samples = min(QUIET_PART * done, EPOCH_PART * epoch, LAST_PART * left)
     return max(1, int(min(QUIET_S / step_s, samples / step_samples, until_exchange)))
 
 

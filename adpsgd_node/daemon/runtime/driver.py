@@ -83,10 +83,12 @@ class Driver(Generic[EventT_contra, EffectT_co]):
 
     def _arm(self) -> None:
         """Set the timer to the machine's deadline."""
+        deadline = self._machine.deadline()
         if self._timer is not None:
+            if self._timer.when() == deadline:
+                return
             self._timer.cancel()
             self._timer = None
-        deadline = self._machine.deadline()
         if deadline is not None and not self._closed:
             self._timer = asyncio.get_running_loop().call_at(deadline, self._expire)
 
