@@ -524,7 +524,7 @@ class AssignmentProtocol:
         if left_s >= self._config.ahead_s:
             self._search_at = now + max(self._config.poll_s, left_s - self._config.ahead_s)
         else:
-            pause_s = min(LONGEST_POLL_S, max(self._config.poll_s, left_s / 4))
+            pause_s = min(LONGEST_POLL_S, max(self._config.poll_s, left_s / 8))
             self._search_at = now + pause_s if searched else min(self._search_at, now + pause_s)
 
     def _wake(self, now: float) -> None:
