@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import itertools
 import re
 from collections.abc import Sequence
@@ -142,17 +143,40 @@ def loops_around_pass() -> list[Loop]:
         beginning: list[ast.AST] = [header.iter for header, _ in headers if isinstance(header, ast.For)]
     elif frame is running[0] and isinstance(frame.statement, ast.Assign) and frame.statement in loop.body:
         beginning = [frame.statement]  # such as `batches = iter(loader)`
+    elif _always_begins_pass(running[: running.index(frame) + 1], loop):
+        beginning = [each.statement for each in running[: running.index(frame) + 1]]
     else:
         return []
     calls = {called_name(node) for node in walk(beginning) if isinstance(node, ast.Call)}
     return [] if calls & {"next", "islice"} else [loop for loop, _ in around]
 
 
+def _always_begins_pass(calls: Sequence[Running], loop: Loop) -> bool:
+    """Return whether each round of a loop gets a new iterator through these calls, as from a prefetcher's constructor.
+
+    A helper that returns single batches begins a pass only under a condition, or drops its iterator at once.
+
+    calls: the frames from the one that begins the pass to the one with the loop.
+    """
+    for each in calls:
+        body = loop.body if each is calls[-1] else each.scope.node.body
+        if each.statement not in body or each.frame.f_code.co_flags & inspect.CO_GENERATOR:
+            return False
+        if any(isinstance(node, ast.Return) for node in walk(body[: body.index(each.statement)])):
+            return False
+    match calls[0].statement:
+        case ast.Assign([ast.Attribute()], ast.Call(ast.Name("iter"))) | ast.Return(ast.Call(ast.Name("iter"))):
+            return True
+        case ast.Assign([ast.Name(name)], ast.Call(ast.Name("iter"))):
+            return any(isinstance(node, ast.Name) and node.id == name for node in walk(calls[0].scope.loops))
+    return False
+
+
 def epoch_count(around_pass: Sequence[Loop]) -> EpochCount | None:
     """Read the innermost loop over epochs on the stack; None if there is none. Call it in the script's first pass.
 
-    around_pass: the result of `loops_around_pass` for that pass. Where a wrapper hides how the pass began, only a name
-        can tell a loop over epochs from one over steps.
+    around_pass: the result of `loops_around_pass` for that pass. Where a thread or a condition begins the pass, only a
+        name can tell a loop over epochs from one over steps.
     """
     for frame in running_frames():
         for loop in reversed(frame.loops):

@@ -5,11 +5,13 @@ from __future__ import annotations
 import runpy
 from itertools import islice
 from pathlib import Path
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 
 import pytest
 
 from adpsgd_node.source.loops import Epochs, epoch_count, loops_around_pass
+
+CALLS = "\nfor i in range(first, 12):\n result = helper()"
 
 
 @pytest.mark.parametrize(
@@ -30,6 +32,9 @@ from adpsgd_node.source.loops import Epochs, epoch_count, loops_around_pass
         ("for i in range(first, 12):\n for phase in ('train', 'test'):\n  for batch in look(): pass", 6, 0, (6, 6)),
         ("n = first\nwhile n < 12:\n for batch in look(): pass\n n += 1", 6, 0, (6, 6)),
         ("laps = range(first, 12)\nfor i in laps:\n for batch in look(): pass", 6, 0, (6, 0)),
+        ("class helper:\n def __init__(self):\n  self.batches = iter(look())" + CALLS, 6, 0, (6, 6)),
+        ("def reset():\n return iter(look())\ndef helper():\n batches = reset()" + CALLS, 6, 0, (6, 6)),
+        ("def helper():\n batches = iter(look())\n while next(batches): pass" + CALLS, 6, 0, (6, 6)),
         # whole new loops, after the script has loaded an optimizer or a scheduler
         ("for epoch in range(12): look()", 0, 6, (0, 12)),
         ("for epoch in range(1, 13): look()", 0, 6, (0, 0)),
@@ -40,6 +45,10 @@ from adpsgd_node.source.loops import Epochs, epoch_count, loops_around_pass
         ("for n in range(first, 12):\n for batch in islice(look(), 4): pass", 6, 0, (0, 0)),
         ("for n in range(first, 12):\n batch = next(iter(look()))", 6, 0, (0, 0)),
         ("for fold in range(first, 12):\n for i in range(3):\n  for batch in look(): pass", 6, 0, (0, 3)),
+        ("def helper():\n batches = iter(look())\n return next(batches)" + CALLS, 6, 0, (0, 0)),
+        ("def helper():\n if first:\n  args.batches = iter(look())" + CALLS, 6, 0, (0, 0)),
+        ("def helper():\n if not first:\n  return\n args.batches = iter(look())" + CALLS, 6, 0, (0, 0)),
+        ("def helper():\n return iter(look())\nfor i in range(first, 12):\n batch = next(helper())", 6, 0, (0, 0)),
         ("for seed in range(3, 6): look()", 0, 0, (0, 0)),
         ("for epochs in (5, 10): look()", 0, 0, (0, 0)),
         ("steps_per_epoch = 50\nfor step in range(first, steps_per_epoch): look()", 6, 6, (0, 0)),
@@ -57,5 +66,7 @@ def test_the_loop_shows_the_epochs_that_are_done_and_left(
         found.append(Epochs() if count is None else count.epochs(scheduled, resumed=True))
         return [0]
 
-    runpy.run_path(str(script), names | {"look": look, "islice": islice})
+    # The frame of a loader is not one of the script's.
+    in_torch = FunctionType(look.__code__, globals() | {"__name__": "torch"}, closure=look.__closure__)
+    runpy.run_path(str(script), names | {"look": in_torch, "islice": islice})
     assert found[0] == expected
