@@ -74,6 +74,8 @@ class Renewal:
         """Whether this node has joined a run but does not exchange yet, because its loss may turn out to be too
         high."""
         self._copying = False
+        self._earlier: set[NodeId] = set()
+        """The nodes of an earlier start of the run, until this node has copied the model of one of them."""
         self._repairs = 0
         self._rolled_back = 0
         """`Ages.copied` of the node that last rolled the run back, as of that moment; 0: no rollback is known."""
@@ -163,6 +165,7 @@ class Renewal:
     def took_model(self, checkpoint: Manifest | None = None) -> None:
         """Record that this node has got the run's model. `checkpoint` is given if the model comes from a checkpoint."""
         self.ages.took_model()
+        self._earlier.clear()
         if checkpoint is not None and self._enabled:
             self.ages.resumed(checkpoint.progress, {hint.name for hint in checkpoint.members})
         if self._enabled:
@@ -171,6 +174,8 @@ class Renewal:
     def member_changed(self, member: Member) -> None:
         if self._enabled:
             self.ages.member_changed(member, self._swim.live(), asyncio.get_running_loop().time())
+        if member.id in self._earlier and self._earlier_donors():  # all of them were lost, and this one is back
+            self.give_way(member.id)
 
     def staleness(self, peer: NodeId) -> Staleness:
         """Return the thresholds below which a peer's model is stale; `FRESH` if the peer has not missed much."""
@@ -230,7 +235,7 @@ class Renewal:
             self._tasks.start("copy the run's model", self._copy(donors))
 
     def give_way(self, donor: NodeId) -> None:
-        """Start to copy the model of `donor`, whose run was started earlier."""
+        """Start to copy the model of `donor`, whose run was started earlier. Call it before members are merged."""
         if self._enabled and not (self.outdated or self._engine.stopping):
             self._log.warning(
                 f"this node has started the run from the beginning, but {donor.name} has been training it for longer: "
@@ -238,7 +243,8 @@ class Renewal:
                 "this one with --fresh"
             )
             self._copying = True
-            self._tasks.start("copy the earlier model", self._copy_earlier(donor))
+            own_start = {member.id for member in self._swim.members()} - self._earlier - {donor}
+            self._tasks.start("copy the earlier model", self._copy_earlier(own_start))
 
     def prevail(self, peer: NodeId) -> None:
         """Make the nodes of an earlier start of the run copy this node's model, as after a rollback."""
@@ -254,14 +260,23 @@ class Renewal:
             )
             asyncio.get_running_loop().call_soon(roll_back)  # once the peer's counters are merged with this node's
 
-    async def _copy_earlier(self, donor: NodeId) -> None:
-        """Copy a peer's model, for as long as it lives: no peer finds this node's model stale, and causes another."""
+    async def _copy_earlier(self, own_start: set[NodeId]) -> None:
+        """Copy the earlier start's model, for as long as any of its nodes lives. No peer would cause another attempt.
+
+        own_start: the nodes that may have this node's model. It gives that model to no further node meanwhile.
+        """
         while True:
-            donors = [peer for peer in self._membership.peers() if peer.id == donor]
+            self._earlier |= {member.id for member in self._swim.members()} - own_start
+            donors = self._earlier_donors()
             self._copying = bool(donors) and not self._engine.stopping
             if not self._copying or await self._copy(donors):
                 break
         self._watch.notify()
+
+    def _earlier_donors(self) -> list[Member]:
+        """Return the live nodes that have the earlier start's model, unless it has become stale."""
+        holders = (peer for peer in self._membership.peers() if peer.id in self._earlier and peer.phase in HOLDING)
+        return [peer for peer in holders if self.staleness(peer.id) == FRESH]
 
     async def repair(self, is_poisoned: Callable[[], bool]) -> bool:
         """Wait for a sound peer, and try once to replace this node's model, which has NaN, by that peer's.

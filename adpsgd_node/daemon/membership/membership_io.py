@@ -289,9 +289,7 @@ class MembershipIo:
         check_caller_name(request.source.name)
         if not self._accepts(request):
             own = self.swim.self_member
-            refusal = Refusal(
-                RefusalReason.FULL, f"{own.name} is starting, with a checkpoint of another start of the run"
-            )
+            refusal = Refusal(RefusalReason.FULL, f"{own.name} has the model of another start of the run")
             return encode_join_response(JoinResponse(refusal=refusal, source=own))
         response, effects = self.swim.answer_join(request, self._now())
         self._driver.carry_out(effects)

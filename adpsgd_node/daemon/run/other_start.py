@@ -93,7 +93,9 @@ class OtherStart:
         """Return whether to process a membership message with this state and these counters, before they are merged."""
         if not self._has_model():
             return self._fits(theirs)
-        if source.live and source.phase in HOLDING and is_earlier_start(theirs, self._store.state):
+        if is_earlier_start(theirs, self._store.state):
+            if not (source.live and source.phase in HOLDING):
+                return False  # after merging its state, this node would not notice the peers that have the other model
             # The peer may have heard this node's own count already.
             counted = sum(entry.samples for entry in progress if entry.node.name != self._config.name)
             kept = theirs.newest_checkpoint

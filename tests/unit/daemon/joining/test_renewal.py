@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,7 @@ from adpsgd_node.daemon.exchange.chunk_checks import MAX_PARDONS, ChunkChecks
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
 from adpsgd_node.daemon.joining.renewal import MAX_REPAIRS
 from adpsgd_node.daemon.training import GAIN_STEPS
+from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.net.credentials import Credentials
@@ -147,3 +149,30 @@ def test_a_new_model_ends_a_peers_quarantine_but_only_a_few_times() -> None:
         checks.ended(ExchangeReport(role=Role.RESPONDER, peer=PEER.id, outcome=Outcome.BROKEN, offence=offence), 0.0)
         assert not checks.pardons(PEER.id, copied - 1, 0.0)
         assert checks.pardons(PEER.id, copied, 0.0) == (copied < MAX_PARDONS + 2) == (not checks.why(PEER.id, 0.0))
+
+
+@pytest.mark.parametrize("returns", [False, True], ids=["another donor lives", "a donor returns"])
+async def test_the_model_of_an_earlier_start_is_copied_although_its_donor_dies(
+    pair: list[Trained], returns: bool
+) -> None:
+    one, asked = pair[0], []
+    sibling, second = (replace(PEER, id=NodeId(name, 1)) for name in ("sibling", "second"))
+    membership, live = one.node.session.membership, [sibling]
+    membership.peers = membership.swim.members = lambda: live
+
+    async def fetch(donors: Any, model_buffer: Any, store: Any) -> None:
+        asked.append(donors)
+        if PEER in live:
+            live[1:] = [] if returns else [second]
+            raise StreamBrokenError("the donor has died")
+        await one._fetch(donors, model_buffer, store)
+
+    one.renewal._fetcher.fetch = fetch
+    one.renewal.give_way(PEER.id)
+    live += [PEER, second]
+    if returns:
+        assert await one.node.watch.until(lambda: not one.renewal.held, PATIENCE_S)
+        live.append(second)
+        one.renewal.member_changed(second)
+    assert await one.node.watch.until(lambda: not one.renewal.held, PATIENCE_S)
+    assert (asked, one.header.copies) == ([[PEER, second], [second]], 1)

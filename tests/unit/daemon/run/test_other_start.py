@@ -142,3 +142,11 @@ async def test_a_node_that_has_started_over_keeps_its_model_only_if_that_has_tra
     theirs = RunState(begun_ms=begun_ms, newest_checkpoint=NewestCheckpoint(saved, 1, PEER.name))
     assert node.other_start.accepts(PEER, theirs, [ProgressEntry(NodeId("other", 1), 1, counted)])
     assert node.settled.get(PEER.id) is keeps
+
+
+@pytest.mark.parametrize("phase", [Phase.IDLE, Phase.INITIALIZING, Phase.DRAINING])
+async def test_a_peer_without_the_earlier_model_does_not_hide_the_earlier_start(start: Start, phase: Phase) -> None:
+    node = await start(has_model=True)
+    assert not node.other_start.accepts(replace(PEER, phase=phase), RunState(begun_ms=50))
+    assert node.other_start.accepts(replace(PEER, phase=phase), node.store.state)
+    assert not node.settled
