@@ -36,6 +36,8 @@ ABOVE_SAFE = 2 / 3
 """The part of the gain above `SAFE_GAIN` that whole steps use, as the models of many nodes mix slowly."""
 INTERVAL_COST = 0.4
 """How much of the speed-up many nodes give up when exchanges are rare; see `Gain.of`. Chosen by `benchmarks/rates`."""
+COST_WITHOUT_MOMENTUM = 0.52
+"""The same for any number of nodes, if the script's optimizers rule out outer momentum."""
 DIVIDED_LOSS = 0.05
 """What each further part of a divided step costs, as a similarity, if the gradients are mere noise."""
 FREQUENT_STEPS = 2.0
@@ -102,7 +104,8 @@ class Gain:
         # Over the many steps between rare exchanges, changes partly undo each other at any learning rate.
         speed_up = machines / (1 + shared + (nodes - 1) * oscillation * (1 - outer_part))
         # Noise that is averaged late is not harmless. Without outer momentum, few nodes have no margin for that either.
-        cost = INTERVAL_COST * (spread if outer_momentum else 1) * math.log(max(1.0, whole_steps / FREQUENT_STEPS))
+        cost = INTERVAL_COST * spread if outer_momentum else COST_WITHOUT_MOMENTUM
+        cost *= math.log(max(1.0, whole_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + cost)) * nodes / machines
         # A factor below n / m would not make up for the slower nodes, which dilute the steps of the fastest.
         factor = min(factor, max(ceiling, min(SAFE_GAIN, nodes / machines)))
