@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from adpsgd_node.core.gain.division import Offer, best_part
 from adpsgd_node.core.gain.estimates import Estimates, warmed_up
-from adpsgd_node.core.gain.instability import Stride
+from adpsgd_node.core.gain.instability import DOUBLING_STEPS, Stride
 from adpsgd_node.core.gain.interval import Link, Situation, best_interval
 from adpsgd_node.core.gain.participants import LATELY_INTERVALS, Activity, MeanSpeed, Participants, batch_part
 from adpsgd_node.core.gain.rule import Gain, RuledOut, limited
@@ -47,7 +47,8 @@ class Controller:
         self.has_exchanged = False
         self._own, self._progress = own, progress
         self._activity, self._participants = Activity(), Participants(own)
-        self._speed, self._own_speed = MeanSpeed(), MeanSpeed()
+        # Ten exchanges are a long time for a slow node, and its old gradients do the most harm early in the run.
+        self._speed, self._own_speed = MeanSpeed(), MeanSpeed(first_steps=DOUBLING_STEPS)
         self._nodes = self._counted = 1
         """n, and the number of nodes whose speeds make up m."""
         self._reference_batch = 0

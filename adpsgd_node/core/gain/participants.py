@@ -43,14 +43,16 @@ class MeanSpeed:
     begins at 1, rises at once, and falls only over about ten exchanges, each of which brings news.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, first_steps: int = 0) -> None:
+        """first_steps: the node's steps during which the estimate is simply the measured speed."""
+        self._first_steps = first_steps
         self.value = self._measured = 1.0
         self._step = self._exchanged_step = 0
 
     def measure(self, speed: float, step: int) -> None:
         """Record the measured speed at this step of the node. Without exchanges, only steps move the estimate."""
         self._measured = speed
-        self._follow((step - self._step) / RECOVERY_STEPS)
+        self._follow(1.0 if step < self._first_steps else (step - self._step) / RECOVERY_STEPS)
         self._step = step
 
     def exchanged(self, step: int) -> None:

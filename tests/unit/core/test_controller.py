@@ -80,3 +80,14 @@ def test_a_node_makes_up_for_peers_that_average_without_a_step():
         signal = controller.signal(b"", None, 1.0)
         controller.exchanged(nodes[1], signal, signal, steps_during=0, interval_steps=1)
     assert controller.gain().factor == pytest.approx(4, abs=0.1)
+
+
+def test_a_slow_node_lowers_its_learning_rate_within_its_first_steps():
+    (slow, fast), progress = (NodeId(name, 1) for name in "ab"), ProgressCounter()
+    controller = Controller(slow, progress)
+    for step in range(1, 4):
+        progress.merge(
+            [ProgressEntry(slow, step, 8 * step, 0, step), ProgressEntry(fast, 4 * step, 32 * step, 0, step)]
+        )
+        controller.count(step, [slow, fast], 8, divides=False)
+    assert controller.gain().staleness == pytest.approx(4 - 1)
