@@ -317,6 +317,8 @@ class Header(ctypes.Union):
     """1 if an optimizer of the script divides by the size of its gradients."""
     lacks_momentum = _Field(_TRAINER + 664, WHOLE, int)
     """1 if an optimizer of the script has the option `momentum`, and that option is 0."""
+    unlike_adam = _Field(_TRAINER + 672, WHOLE, int)
+    """1 if an optimizer of the script does not scale each value of its gradient by itself, as SGD and Muon do not."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 

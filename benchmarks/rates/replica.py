@@ -54,6 +54,7 @@ class Replica:
         self._clipped = deque[bool](maxlen=NORMS)
         self._sampled = sampled_elements([len(first)])[0]
         self.header.gradient_length, self.header.is_adaptive = len(self._sampled), script.optimizer != "SGD"
+        self.header.unlike_adam = script.optimizer != "AdamW"
 
     def count(self, now: float, nodes: Sequence[NodeId]) -> None:
         if self._has_gain and self.controller.count_is_due(now):

@@ -85,8 +85,12 @@ class Controller:
             self._activity.update(chunks, self._step, self.estimates.interval.steps)
         return self._activity.count
 
-    def sampled(self, gradient: NDArray[np.float64], *, adaptive: bool) -> None:
-        """Add a sample of the script's gradient. adaptive: whether its optimizer divides by the gradients' size."""
+    def sampled(self, gradient: NDArray[np.float64], *, adaptive: bool, like_adam: bool) -> None:
+        """Add a sample of the script's gradient.
+
+        adaptive: whether an optimizer divides by the gradients' size. like_adam: see `Estimates.like_adam`.
+        """
+        self.estimates.like_adam = like_adam
         if 0 < np.dot(gradient, gradient) < math.inf:  # not so after an overflow under a `GradScaler`
             self._gradient = encoded(self._scale.scaled(gradient) if adaptive else gradient)
             self._sampled_step = self._step

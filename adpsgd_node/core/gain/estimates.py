@@ -98,6 +98,9 @@ class Estimates:
         """That of their gradients. An exchange without both gradients adds the cosine of the changes instead."""
         self.has_gradients = False
         """Whether the latest comparison had both gradients."""
+        self.like_adam = True
+        """Whether the script's steps are its gradients, scaled value by value. Only then do these justify a gain: the
+        curvature limits the learning rate of SGD, and no sample shows how Muon transforms a whole matrix."""
         self.interval = Interval()
         self.oscillation = Oscillation()
         self.trust = Trust()
@@ -139,7 +142,7 @@ class Estimates:
         holds near the present weights, so they count only for a smaller drift, up to `SAFE_GAIN`, and not between rare
         exchanges.
         """
-        allowed = GRADIENT_DRIFT * (1 - outer_part_at(interval_steps))
+        allowed = GRADIENT_DRIFT * (1 - outer_part_at(interval_steps)) if self.like_adam else 0.0
         # Gradients that scatter in a few steep directions hide how much they share in all the others.
         # Once their cosines scatter as those of a swing do, they count for nothing.
         variance = self.gradient_similarity.variance

@@ -127,7 +127,7 @@ class OwnChange:
         header = self._model_buffer.header
         if header.gradient_sampled == header.sample_gradient:
             gradient = header.gradient[: header.gradient_length].astype(np.float64)
-            controller.sampled(gradient, adaptive=bool(header.is_adaptive))
+            controller.sampled(gradient, adaptive=bool(header.is_adaptive), like_adam=not header.unlike_adam)
             header.sample_gradient += 1  # for the next exchange
         return controller.signal(self.measure(chunks), self.take_stride(), header.loss)
 

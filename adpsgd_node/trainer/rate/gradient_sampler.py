@@ -37,7 +37,7 @@ class GradientSampler:
         """The values of each optimizer, with their offsets in the sample."""
         self._length = 0
         self._is_readable = True
-        header.is_adaptive = header.lacks_momentum = 0
+        header.is_adaptive = header.lacks_momentum = header.unlike_adam = 0
 
     def before_step(self) -> None:
         """Decide whether this step takes a sample. Call this and `after_step` while the daemon's request is open."""
@@ -84,7 +84,14 @@ class GradientSampler:
             self._sampled[id(optimizer)] = len(groups), sampled
             self._header.is_adaptive |= is_adaptive(optimizer)
             self._header.lacks_momentum |= all(str(group.get("momentum")) in ("0", "0.0") for group in groups)
+            self._header.unlike_adam |= not is_like_adam(optimizer)
         return sampled
+
+
+def is_like_adam(optimizer: Optimizer) -> bool:
+    """Return whether all groups of an optimizer have Adam's options. Those of Muon have `momentum`."""
+    groups = optimizer.param_groups
+    return is_adaptive(optimizer) and all("betas" in group and "momentum" not in group for group in groups)
 
 
 def sampled_elements(sizes: Sequence[int]) -> dict[int, range]:

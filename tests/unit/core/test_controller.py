@@ -15,7 +15,15 @@ OF_GRADIENTS, OF_CHANGES = 0.05, 0.6
 BY_GRADIENTS, BY_CHANGES = 2 / (1 + OF_GRADIENTS), 2 / (1 + OF_CHANGES)
 
 
-def trained(steps=200, *, reach=1e-3, interval=1, sampled=lambda _, gradient: gradient, heard=lambda signal: signal):
+def trained(
+    steps=200,
+    *,
+    reach=1e-3,
+    interval=1,
+    like_adam=True,
+    sampled=lambda _, gradient: gradient,
+    heard=lambda signal: signal,
+):
     """Return the controller of one of two nodes."""
     nodes, progress, draws = [NodeId(name, 1) for name in "ab"], ProgressCounter(), np.random.default_rng(0)
     controllers = [Controller(node, progress) for node in nodes]
@@ -28,7 +36,7 @@ def trained(steps=200, *, reach=1e-3, interval=1, sampled=lambda _, gradient: gr
         signals = []
         for controller in controllers:
             controller.count(step, nodes, 8, divides=False)
-            controller.sampled(sampled(step, vector(OF_GRADIENTS)), adaptive=True)
+            controller.sampled(sampled(step, vector(OF_GRADIENTS)), adaptive=True, like_adam=like_adam)
             stride = Stride(steps=interval, length=1.0, turn=0.9, reach=reach)
             signals.append(controller.signal(encoded(vector(OF_CHANGES)), stride, 1.0))
         for own, controller in enumerate(controllers):
@@ -91,3 +99,9 @@ def test_a_slow_node_lowers_its_learning_rate_within_its_first_steps():
         )
         controller.count(step, [slow, fast], 8, divides=False)
     assert controller.gain().staleness == pytest.approx(4 - 1)
+
+
+def test_the_gradients_of_sgd_and_muon_give_the_noise_but_not_the_gain():
+    controller = trained(like_adam=False)
+    assert controller.gain().factor == pytest.approx(BY_CHANGES, abs=0.02)
+    assert controller.estimates.noise == pytest.approx(1 - OF_GRADIENTS, abs=0.02)

@@ -11,7 +11,7 @@ from adpsgd_node.core.gain.signal import MAX_COORDINATES
 from adpsgd_node.core.gain.vectors import cosine_between
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.hook import StepHooks
-from adpsgd_node.trainer.rate.gradient_sampler import MAX_TENSORS, GradientSampler, sampled_elements
+from adpsgd_node.trainer.rate.gradient_sampler import MAX_TENSORS, GradientSampler, is_like_adam, sampled_elements
 
 
 def sampling(model, *optimizers):
@@ -46,6 +46,12 @@ def test_the_sample_is_the_gradient_of_the_latest_step(kind):
     expected = torch.cat([parameter.grad.flatten() for parameter in twin.parameters()]).numpy()
     assert cosine_between(header.gradient[: header.gradient_length].astype(float), expected) == pytest.approx(1)
     assert (header.gradient_sampled, header.is_adaptive, header.lacks_momentum) == (3, kind != "plain", kind == "two")
+    assert header.unlike_adam == (kind in ("plain", "two"))
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+def test_muon_is_not_like_adam():
+    assert not is_like_adam(torch.optim.Muon([nn.Linear(2, 2).weight]))
 
 
 @pytest.mark.parametrize(("sparse", "length"), [(False, 8), (True, 0)])
