@@ -40,7 +40,8 @@ def why_low(controller: Controller, header: Header) -> str:
     if controller.ruled_out is RuledOut.BOTH:
         return "The steps of the script's optimizer cannot be scaled; those of AdamW, for example, can"
     estimates = controller.estimates
-    interval, similarity = estimates.interval.steps, estimates.gradient_similarity.value
+    interval = estimates.interval.steps
+    similarity = (estimates.gradient_similarity if estimates.like_adam else estimates.similarity).value
     swings = estimates.oscillation.value > similarity and interval <= MOMENTUM_STEPS[0]
     if swings or estimates.trust.value < LOW_TRUST:
         advice = "; with momentum or AdamW, more machines would probably help" * header.lacks_momentum
