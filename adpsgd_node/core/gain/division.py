@@ -18,7 +18,7 @@ from typing import NamedTuple
 from adpsgd_node.core.gain.estimates import Estimates
 from adpsgd_node.core.gain.instability import MAX_GAIN
 from adpsgd_node.core.gain.interval import Situation, best_interval, speed_at
-from adpsgd_node.core.gain.rule import Gain
+from adpsgd_node.core.gain.rule import MOMENTUM_STEPS, Gain
 
 MAX_DIVISOR = 16
 """Largest divisor. With 32, fine-tuning with AdamW on 32 nodes ended 2 % above one machine, and extra samples removed
@@ -55,7 +55,9 @@ def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval
 
     interval: the steps that the node wants between two exchanges at present.
     """
-    if situation.nodes == 1 or situation.ruled_out:
+    # On a slow link, dividing could only win by its higher ceiling, which holds for models that stay close.
+    is_slow_link = 2 * estimates.interval.link_steps >= MOMENTUM_STEPS[1]
+    if situation.nodes == 1 or situation.ruled_out or is_slow_link:
         return offer.whole
     link_steps = estimates.interval.steps if estimates.interval.steps > LAGGING * interval else 0.0
 

@@ -116,3 +116,9 @@ def test_an_estimate_for_many_machines_does_not_stop_at_the_first_ceiling():
 
 def test_a_step_has_at_most_sixteen_parts():
     assert min(Offer(whole=32, part=32, any_part=True).parts()) == 2
+
+
+def test_a_slow_link_keeps_whole_steps_even_if_the_ceiling_limits_their_gain():
+    found = Estimates(0.3, ceiling=4)
+    found.ceiling.reach, found.interval.steps, found.interval.link_steps = 0.05, 50, 25
+    assert best_part(Offer(whole=8, part=8), Situation(nodes=4, machines=4), found, 1) == 8
