@@ -268,7 +268,7 @@ class DaemonNode:
             if self.run.state.adascale is not Mode.OFF:
                 self.session.gain_meter.controller.ruled_out = model_buffer.header.ruled_out
                 part = self.session.divider.follow(model_buffer.header, asyncio.get_running_loop().time())
-                gain = self.session.gain_meter.gain(anew=True)
+                gain = self.session.gain_meter.gain(recompute=True)
                 self.training.note_gain(gain.factor)
                 momentum = publish(model_buffer.header, gain, self.run, totals, store.weighted_target)
                 model_buffer.header.part = part

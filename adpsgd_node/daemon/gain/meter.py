@@ -56,17 +56,17 @@ class GainMeter:
             controller.count(now, [member.id for member in holders], reference_batch, divides=self.divides)
             self._gain = None
 
-    def gain(self, *, anew: bool = False) -> Gain:
+    def gain(self, *, recompute: bool = False) -> Gain:
         """Return the gain; 1 in a run that does not use it.
 
         Many parts of the daemon read it, so it is computed once for each count or exchange.
 
-        anew: compute it in any case, as the script's part, its optimizers or the run's progress may have changed.
+        recompute: ignore the cached gain, as the script's part, its optimizers or the run's progress may have changed.
         """
         if not self.in_use:
             return Gain()
         self.count()
-        if anew or self._gain is None:
+        if recompute or self._gain is None:
             trained = self._run.state.toward_target(self._swim.progress.totals())
             self.controller.done = trained / (self._run.target_samples or math.inf)
             self._gain = self.controller.gain()
