@@ -318,7 +318,7 @@ class Header(ctypes.Union):
     lacks_momentum = _Field(_TRAINER + 664, WHOLE, int)
     """1 if an optimizer of the script has the option `momentum`, and that option is 0."""
     unlike_adam = _Field(_TRAINER + 672, WHOLE, int)
-    """1 if an optimizer of the script does not scale each value of its gradient by itself, as SGD and Muon do not."""
+    """1 if an optimizer of the script lacks Adam's separate scale for each value, such as SGD or Muon."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
