@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -52,6 +53,7 @@ from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
+from adpsgd_node.trainer.data.prefetching import on_demand
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
@@ -425,7 +427,7 @@ class _EarlyPass:
         """Number of batches that the pass has yielded before the script joined."""
         self.rest: Batches | None = None
         """Yields the further batches once this pass has turned out to be a training pass; None before."""
-        self._watch = watch
+        self._watch, self._thread = watch, threading.get_ident()
         self._batches: Iterator[Any] | None = None
 
     def __iter__(self) -> _EarlyPass:
@@ -435,12 +437,17 @@ class _EarlyPass:
         return len(self.loader)
 
     def __next__(self) -> Any:
+        return on_demand(self._take)
+
+    def _take(self) -> Any:
         if self.rest is not None:
             self._batches = None  # ends the workers
             return next(self.rest)
         if self._batches is None:
             self.began, self._batches = time.monotonic_ns(), self._watch.early_batches(self.loader, self.iterate)
             self.reading = place_of_reading()
+            if self._thread != threading.get_ident():  # a prefetching thread has begun the pass
+                self.around = loops_around_pass()
         batch = next(self._batches)
         self.handed += 1
         self._watch.handed_out(self)

@@ -25,7 +25,7 @@ MAX_FRAMES = 32
 _RUNNER = str(Path(__file__).parents[1] / "auto" / "__main__.py")
 _PARSERS = frozenset({"fire", "click", "typer", "hydra", "absl", "jsonargparse", "tyro", "draccus"})
 """Packages that call the script's main function once, although from inside a loop of theirs."""
-_BETWEEN = ("adpsgd_node", "torch", "runpy", "tqdm", "accelerate")
+_BETWEEN = ("adpsgd_node", "torch", "runpy", "queue", "tqdm", "accelerate")
 """Packages whose frames may be on the stack of a training loop, but are not part of the script."""
 
 

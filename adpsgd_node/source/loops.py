@@ -44,6 +44,11 @@ class EpochCount(NamedTuple):
     is_at_written_start: bool
     """Whether the loop's range is written to begin with `value`, so that no checkpoint has set that."""
 
+    @property
+    def last_epoch(self) -> int:
+        """The number of the loop's last epoch, counted from 1, if `left` is known."""
+        return self.value + self.left - self.from_one
+
     def epochs(self, scheduled: int, *, resumed: bool) -> Epochs:
         """Return where the loop begins, for a script that has loaded a checkpoint of which the run knows nothing.
 
@@ -172,20 +177,24 @@ def _always_begins_pass(calls: Sequence[Running], loop: Loop) -> bool:
     return False
 
 
-def epoch_count(around_pass: Sequence[Loop]) -> EpochCount | None:
+def epoch_count(around_pass: Sequence[Loop], whole: int) -> EpochCount | None:
     """Read the innermost loop over epochs on the stack; None if there is none. Call it in the script's first pass.
 
-    around_pass: the result of `loops_around_pass` for that pass. Where a thread or a condition begins the pass, only a
-        name can tell a loop over epochs from one over steps.
+    around_pass: the result of `loops_around_pass` for that pass.
+    whole: the run's length in epochs; 0 if not known. Where a helper hides how the pass began, the outermost loop
+        that counts up to this number is the one over epochs.
     """
+    of_that_length = None
     for frame in running_frames():
         for loop in reversed(frame.loops):
             if (found := _read(loop, frame, has_pass=loop in around_pass)) is not None:
                 return found
+            if (count := _read(loop, frame, has_pass=True)) and count.left and count.last_epoch == whole:
+                of_that_length = count
             is_over_phases = isinstance(loop, ast.For) and type(frame.value(loop.target)) is str
             if loop in around_pass and not is_over_phases:  # a round of an outer loop may have any number of passes
                 around_pass = ()
-    return None
+    return of_that_length
 
 
 def _counts_rounds(loop: Loop, counter: ast.expr, frame: Running) -> bool:

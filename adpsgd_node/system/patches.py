@@ -83,6 +83,11 @@ class Patch(enum.Enum):
     ADAFACTOR = Scope.ALL, "`_get_lr` of an Adafactor", "scale the learning rate that it computes"
     LATE_GROUPS = Scope.ALL, "`add_param_group` of a restored optimizer", "restore a group that the script adds later"
     LOADER = Scope.ALL, "`__iter__` and `set_epoch` of a loader given to the node", "yield this node's batches"
+    PREFETCHING = (
+        Scope.ALL,
+        "`not_empty.wait` of a queue that a thread fills from a loader",
+        "take each batch when the script waits for it",
+    )
     WORKER_INFO = Scope.ALL, "`_worker_info` of torch, in a loader's worker", "see whether a stream splits itself"
     PRUNING = (
         Scope.ALL,

@@ -85,7 +85,8 @@ class LoopHost:
     rank: DataParallelRank
     """This process's place among the ranks of the node."""
     target_steps: int
-    """The value of `--steps`; 0 if the option is not given."""
+    target_epochs: int
+    """The values of `--steps` and `--epochs`; 0 for an option that is not given."""
     stops_alone: bool
     """Whether this node may stop at a step of its own. False with allreduce, where all nodes step and stop together."""
     between_batches: Callable[[], None]

@@ -744,6 +744,7 @@ class Node:
             run_id=self.run_id,
             rank=DataParallelRank(0, 1) if group is None else DataParallelRank(group.rank.number, group.rank.count),
             target_steps=self._connection.attached.target_steps,
+            target_epochs=self._connection.attached.target_epochs,
             stops_alone=stops_alone,
             between_batches=self._between_batches,
             finish=self.finish,

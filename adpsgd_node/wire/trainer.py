@@ -199,6 +199,8 @@ class Attached:
     in place of any length that the script suggests."""
     script_folder: str = ""
     """Folder in which the trainer keeps the script's own files and data for a restart; empty: keep none."""
+    target_epochs: Annotated[int, TOTAL] = 0
+    """Value of `--epochs`, rounded down; 0: not given. The run has its target only once an epoch's size is known."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -160,6 +160,7 @@ class TrainerHost:
             max_shard_bytes=node.config.max_shard_size,
             scale_lr=node.config.trainer.scale_lr,
             target_steps=node.config.target.steps or 0,
+            target_epochs=int(node.config.target.epochs or 0),
         )
 
     def _earlier_frozen_files(self, model_buffer: ModelBuffer, resumed: bool) -> list[Path]:

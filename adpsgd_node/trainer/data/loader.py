@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import threading
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
@@ -28,6 +29,7 @@ from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
+from adpsgd_node.trainer.data.prefetching import on_demand
 from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.loop import Loop
@@ -297,6 +299,8 @@ class Batches:
 
     def adopt(self, handed: int) -> None:
         """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
+        loop = self._assigned.loop
+        has_own_model = not (loop.has_donor or loop.run().progress)
         self._begin()
         assert self._drawing is not None, "the script trains on it"
         if not self._assigned.has_indices and self._drawing.starts_run:
@@ -304,7 +308,8 @@ class Batches:
             # The stream has begun again, and these are the batches that the script has had.
             for batch in itertools.islice(self._batches, handed):
                 self._drawing.take(self._assigned.samples_in(batch))
-        self._drawing.adopt(handed - self._drawing.this.taken, stand_in=self._assigned.loop.restored.is_at_save)
+        is_at_checkpoint = loop.restored.is_at_save or (has_own_model and loop.passes.first_epoch > 0)
+        self._drawing.adopt(handed - self._drawing.this.taken, stand_in=is_at_checkpoint)
 
     def go_along(self, other: Batches, handed: int) -> None:
         """Continue a pass that the script reads along with the adopted pass `other`, as in `zip`.
@@ -336,12 +341,16 @@ class Batches:
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
 
     def __next__(self) -> Any:
+        return on_demand(self._take)
+
+    def _take(self) -> Any:
         assigned, loop = self._assigned, self._assigned.loop
         if self._batches is None:
             self._begin()
         assert self._batches is not None
         if (drawing := self._drawing) is None:
             return next(self._batches)
+        loop.check.reader = threading.get_ident()
         if loop.goes_on(drawing):
             try:
                 batch = next(self._batches, _END)

@@ -23,12 +23,13 @@ class EpochDriver(BaseDriver):
         if loop.passes.earlier_epochs:
             return loop.passes.earlier_epochs, False
         scheduled, epochs = loop.rates.resumed_at(), Epochs()
-        count = place.first_round = epoch_count(loops_around_pass() if place.around_pass is None else place.around_pass)
+        whole = loop.restored.loop_epochs or loop.passes.epochs_at(loop.run().target)
+        around_pass = loops_around_pass() if place.around_pass is None else place.around_pass
+        count = place.first_round = epoch_count(around_pass, whole or loop.host.target_epochs)
         if count is not None and (known := _epoch_by_saves(count, loop.restored)) is not None:
             place.resumed_epoch = known * self.begin_at(known * size)
             return known, True
         # A notebook's cell that runs again has a trained optimizer, but begins the run's whole loop again.
-        whole = loop.restored.loop_epochs or loop.passes.epochs_at(loop.run().target)
         if count and (count.is_at_written_start or not count.value) and 0 < count.left == whole and not scheduled:
             return 0, False
         has_loaded = loop.restored.by_script or CONFIG_FILES.may_have_read_model()

@@ -19,6 +19,7 @@ the source (`source/lengths.py`, `source/loops.py`), and warns.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Sequence
 
 from adpsgd_node.core.loop.passes import Batch, Pass, Run
@@ -58,6 +59,8 @@ class StepCheck:
         self.driver, self.restart = driver, SkippedEpochs()
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
+        self.reader = 0
+        """The thread that has taken a batch from the loader since the last step; 0 if none has."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
         self._other_data: int | None = None
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
@@ -99,6 +102,13 @@ class StepCheck:
             self.warn(message)
         elif batches:
             self._other_data = None
+        reader, self.reader = self.reader, 0
+        if reader and reader != threading.get_ident():
+            self.warn(
+                "another thread reads the training loader, so the node cannot tell which batches each step has, and "
+                "the schedule of the learning rate may be wrong. Iterate over the DataLoader itself, with num_workers "
+                "to load ahead, or wait for each batch in `get()` of a queue.Queue"
+            )
         if this is not None and not this.stepped and not self.driver.by_framework and self._steps.skipping(self._run()):
             self._check_skipped(this, pause_s)
 

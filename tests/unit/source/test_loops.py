@@ -57,16 +57,37 @@ CALLS = "\nfor i in range(first, 12):\n result = helper()"
 def test_the_loop_shows_the_epochs_that_are_done_and_left(
     tmp_path: Path, loop: str, first: int, scheduled: int, expected: tuple[int, int]
 ) -> None:
+    assert epochs_of(tmp_path, loop, first, scheduled) == expected
+
+
+@pytest.mark.parametrize(
+    ("loop", "expected"),
+    [
+        ("for i in range(first, 12):\n for j in range(50): look()", (6, 6)),
+        ("for i in range(first, 12):\n for j in range(12): look()", (6, 6)),
+        ("for i in range(first + 1, 12 + 1):\n for j in range(50): look()", (6, 6)),
+        ("for fold in range(2, 5):\n for i in range(first, 12):\n  look()", (6, 6)),
+        ("n = first\nwhile n < 12:\n look()\n n += 1", (6, 6)),
+        ("for i in range(first, 600): look()", (0, 0)),
+        ("for i in range(first, 12, 2): look()", (0, 0)),
+    ],
+)
+def test_the_runs_length_shows_the_loop_over_epochs_if_the_pass_is_hidden(tmp_path, loop, expected) -> None:
+    assert epochs_of(tmp_path, loop, first=6, scheduled=0, whole=12) == expected
+
+
+def epochs_of(tmp_path: Path, loop: str, first: int, scheduled: int, whole: int = 0) -> Epochs:
+    """Run a loop, and return what its first call of `look` finds."""
     found: list[Epochs] = []
     (script := tmp_path / "train.py").write_text(loop + "\n")
     names = {"first": first, "args": SimpleNamespace(epochs=12)}
 
     def look() -> list[int]:
-        count = epoch_count(loops_around_pass())
+        count = epoch_count(loops_around_pass(), whole)
         found.append(Epochs() if count is None else count.epochs(scheduled, resumed=True))
         return [0]
 
     # The frame of a loader is not one of the script's.
     in_torch = FunctionType(look.__code__, globals() | {"__name__": "torch"}, closure=look.__closure__)
     runpy.run_path(str(script), names | {"look": in_torch, "islice": islice})
-    assert found[0] == expected
+    return found[0]

@@ -1,0 +1,110 @@
+"""Let the training thread take the batches that a prefetching thread of the script asks for.
+
+Such a thread, like that of `BackgroundGenerator`, reads the loader and fills a `queue.Queue`. How far it is ahead
+changes from step to step, so the node could not tell which batches a step has had. And taking a batch may end the pass,
+the epoch or the script, which must happen between two steps, and in the training thread.
+
+So the thread's `next` waits until the script finds the queue empty, and then runs inside the script's `get`. To the
+node, that is a plain loop. The loader's workers still read ahead.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from queue import Queue
+from types import CodeType
+from typing import Any
+
+from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.source.frames import local_variables, script_frames
+from adpsgd_node.system.patches import Patch
+
+PATIENCE_S = 10.0
+"""How long a thread waits for the script's first `get`. A script that polls its queue never waits in one."""
+POLL_S = 0.2
+"""How often a waiting thread looks whether the script wants it to end."""
+
+_is_served: dict[CodeType, bool] = {}
+"""For each function that fills a queue, whether the script waits for that queue; no entry until that is known."""
+
+
+def on_demand(take: Callable[[], Any]) -> Any:
+    """Return the batch that `take` returns. In a thread that fills a queue, the queue's reader makes that call."""
+    if threading.current_thread() is threading.main_thread() or (found := _filling()) is None:
+        return take()
+    code, queues = found
+    request, deadline = _Request(take, code), time.monotonic() + PATIENCE_S
+    for queue in queues:
+        request.post(queue)
+    while not request.batch.done():
+        is_patient = _is_served.get(code, time.monotonic() < deadline)
+        if (not is_patient or _is_joined()) and request.claim():
+            _is_served.setdefault(code, False)
+            return take()
+        if not threading.main_thread().is_alive() and request.claim():
+            raise StopIteration
+        futures.wait([request.batch], POLL_S)
+    return request.batch.result()
+
+
+class _Request:
+    """A thread's wish for its next batch."""
+
+    def __init__(self, take: Callable[[], Any], code: CodeType) -> None:
+        self.batch: futures.Future[Any] = futures.Future()
+        self._take, self._code, self._claimed = take, code, threading.Lock()
+
+    def claim(self) -> bool:
+        """Return whether the caller is the first that wants to answer this request."""
+        return self._claimed.acquire(blocking=False)
+
+    def post(self, queue: Queue[Any]) -> None:
+        """Make the thread that waits for this queue answer the request, even if that thread is waiting already."""
+        with (condition := queue.not_empty):
+            Patch.PREFETCHING.put(condition, "wait", functools.partial(self._wait, condition))
+            condition.notify_all()
+
+    def _wait(self, condition: threading.Condition, _timeout: float | None = None) -> bool:
+        """Take the place of one call of `condition.wait`, which `Queue.get` repeats while the queue is empty."""
+        del vars(condition)["wait"]
+        _is_served[self._code] = True
+        if not self.claim():
+            return True
+        condition.release()
+        try:
+            self.batch.set_result(on_demand(self._take))  # this thread may only be a further stage of the prefetcher
+        except BaseException as error:
+            is_of_loader = isinstance(error, Exception) and not isinstance(error, AdpsgdError)
+            self.batch.set_exception(error if is_of_loader else StopIteration())
+            if not is_of_loader:
+                raise
+        finally:
+            condition.acquire()
+        return True
+
+
+def _filling() -> tuple[CodeType, list[Queue[Any]]] | None:
+    """Return the function on this thread's stack that fills a queue, and the queues that it has; else None."""
+    for frame in script_frames():
+        code = frame.f_code
+        if "backward" in code.co_names:  # a thread that trains may report to a queue
+            return None
+        if "put" in code.co_names:
+            values = [*local_variables(frame).values(), *map(frame.f_globals.get, code.co_names)]
+            values += [getattr(value, "__dict__", {}).get(name) for value in values for name in code.co_names]
+            if queues := [value for value in values if isinstance(value, Queue)]:
+                return code, queues
+    return None
+
+
+def _is_joined() -> bool:
+    """Return whether the main thread waits for the end of this thread, as a prefetcher's owner may after a `break`."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_code is not threading.Thread.join.__code__:
+        frame = frame.f_back
+    return frame is not None and frame.f_locals.get("self") is threading.current_thread()

@@ -1,0 +1,74 @@
+"""A prefetching thread gets its batches from the thread that waits for them, and never hangs."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+
+import pytest
+
+from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.data import prefetching
+
+
+@pytest.fixture(autouse=True)
+def _without_earlier_threads(monkeypatch):
+    monkeypatch.setattr(prefetching, "_is_served", {})
+    monkeypatch.setattr(prefetching, "PATIENCE_S", 1000)
+
+
+def prefetch(take, count=1):
+    """Start a thread that puts its batches, or the type of its error, into a queue; return thread and queue."""
+    ready = queue.Queue()
+
+    def fill():
+        try:
+            for _ in range(count):
+                ready.put(prefetching.on_demand(take))
+        except (OSError, StopIteration) as error:
+            ready.put(type(error))
+
+    (thread := threading.Thread(target=fill, daemon=True)).start()
+    return thread, ready
+
+
+def failing(error):
+    def take():
+        raise error
+
+    return take
+
+
+def test_each_batch_is_taken_by_the_waiting_thread_and_none_ahead():
+    takers = []
+    _, ready = prefetch(lambda: takers.append(threading.get_ident()), 200)
+    for count in range(1, 201):
+        ready.get()
+        assert takers == [threading.get_ident()] * count
+
+
+def test_an_error_of_the_loader_reaches_the_prefetching_thread():
+    assert prefetch(failing(OSError()))[1].get() is OSError
+
+
+@pytest.mark.parametrize("error", [SystemExit(0), ConfigError("refused")])
+def test_the_node_ends_the_script_in_the_training_thread(error):
+    _, ready = prefetch(failing(error))
+    with pytest.raises(type(error)):
+        ready.get()
+    assert ready.get() is StopIteration
+
+
+def test_a_thread_that_is_joined_takes_its_batches_itself():
+    thread, ready = prefetch(threading.get_ident, 2)
+    thread.join()
+    assert [ready.get(), ready.get()] == [thread.ident] * 2
+
+
+def test_a_script_that_polls_its_queue_gets_its_batch(monkeypatch):
+    monkeypatch.setattr(prefetching, "PATIENCE_S", 0.01)
+    thread, ready = prefetch(threading.get_ident)
+    while ready.empty():
+        time.sleep(0.01)
+    assert ready.get() == thread.ident
