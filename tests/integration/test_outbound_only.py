@@ -199,7 +199,10 @@ async def test_two_outbound_only_nodes_agree_over_an_edge_that_needs_the_relay(n
         nodes.start(name, *options, "--outbound-only", seeds=seeds, script=trainer("--steps-per-s=30"))
         for name in ("a", "b")
     )
-    status = await a.wait_for(lambda s: s.exchanges_initiated + s.exchanges_responded > 3, "exchanges with b")
+    # Until b trains, a has no neighbor by its edges, and may exchange with c.
+    first = await a.wait_for(lambda s: [one.member.name for one in s.members if one.neighbor] == ["b"], "its edge")
+    least = first.exchanges_initiated + first.exchanges_responded + 3
+    status = await a.wait_for(lambda s: s.exchanges_initiated + s.exchanges_responded > least, "exchanges with b")
     assert {entry.member.name for entry in status.members if entry.neighbor} == {"b"}
     group = [a, b, c]
     for node in group:
