@@ -85,8 +85,9 @@ async def test_curves_go_on_when_a_node_comes_back_and_hold_its_last_values(node
     assert await first.ended() == 0, first.text()
     before = TRACKERS[tracker](nodes.folder, nodes.folder / "out").last
 
-    write(nodes, "go", "")
     again = start(nodes, *options)
+    await again.says("curves are ")  # on a busy machine, the client's import takes longer than the whole run
+    write(nodes, "go", "")
     assert await again.ended() == 0, again.text()
     curves = TRACKERS[tracker](nodes.folder, nodes.folder / "out")
     assert curves.last["eval/score"][1] == last_score(again)
@@ -99,8 +100,9 @@ async def test_curves_go_on_when_a_node_comes_back_and_hold_its_last_values(node
 @pytest.mark.slow
 async def test_a_tracker_that_fails_is_told_and_the_node_trains_on(nodes: Nodes) -> None:
     need("mlflow")
-    write(nodes, "go", "")
     node = start(nodes, "--samples=5000", "--tracker=mlflow", MLFLOW_TRACKING_URI="nowhere:")
+    await node.says("tracker: mlflow: ")
+    write(nodes, "go", "")
     assert await node.ended() == 0, node.text()
     assert (
         "WARNING n0 tracker: mlflow: training goes on, but this node draws no curves until this node is started again: "
