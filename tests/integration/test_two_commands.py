@@ -115,7 +115,9 @@ class Machine:
 def until(holds: Callable[[], object], *machines: Machine) -> None:
     patience = Patience(LIMIT_S)
     while not holds():
-        assert not patience.is_over(), "\n".join(machine.text() for machine in machines)
+        logs = "\n".join(machine.text() for machine in machines)
+        assert "training is finished" not in logs, f"the run has ended before the test:\n{logs}"
+        assert not patience.is_over(), logs
         time.sleep(5 * POLL_EVERY_S)  # until the next check
 
 
