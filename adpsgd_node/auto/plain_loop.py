@@ -53,7 +53,7 @@ from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
-from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.prefetching import note_training, on_demand
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
@@ -112,6 +112,7 @@ class ScriptWatch:
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
             create(optimizer, *given, **named)
             note_created(optimizer)
+            note_training()
             if self._node is not None and self._second is not None and not children.is_fork():
                 self._second.note_created(optimizer, self._finish)
 

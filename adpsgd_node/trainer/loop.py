@@ -35,6 +35,7 @@ from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
+from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
@@ -119,6 +120,7 @@ class Loop:
     def __init__(
         self, training: Training, host: LoopHost, restored: Restored, first_driver: Callable[[Loop], LoopDriver]
     ) -> None:
+        note_training()
         assigned = host.source.assigned
         ledger = Ledger(
             use=assigned.use if assigned else _nothing,
@@ -441,6 +443,7 @@ class Loop:
                 self.memory.before_step(trains=not steps.no_op, skips=steps.no_op)
             return steps.no_op
         if not steps.made:
+            note_training()  # another thread may have called `join`
             self.rates.begin(replays=False)
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
         if steps.no_op or self.memory.is_watching:

@@ -31,11 +31,19 @@ POLL_S = 0.2
 
 _is_served: dict[CodeType, bool] = {}
 """For each function that fills a queue, whether the script waits for that queue; no entry until that is known."""
+_thread = threading.local()
+"""Has the attribute `trains` in each thread that has called `note_training`."""
+
+
+def note_training() -> None:
+    """Note that this thread trains. It then takes its own batches, although it may report its results to a queue."""
+    _thread.trains = True
 
 
 def on_demand(take: Callable[[], Any]) -> Any:
     """Return the batch that `take` returns. In a thread that fills a queue, the queue's reader makes that call."""
-    if threading.current_thread() is threading.main_thread() or (found := _filling()) is None:
+    trains = hasattr(_thread, "trains") or threading.current_thread() is threading.main_thread()
+    if trains or (found := _filling()) is None:
         return take()
     code, queues = found
     request, deadline = _Request(take, code), time.monotonic() + PATIENCE_S
@@ -92,7 +100,7 @@ def _filling() -> tuple[CodeType, list[Queue[Any]]] | None:
     """Return the function on this thread's stack that fills a queue, and the queues that it has; else None."""
     for frame in script_frames():
         code = frame.f_code
-        if "backward" in code.co_names:  # a thread that trains may report to a queue
+        if "backward" in code.co_names:  # a thread that is about to train
             return None
         if "put" in code.co_names:
             values = [*local_variables(frame).values(), *map(frame.f_globals.get, code.co_names)]

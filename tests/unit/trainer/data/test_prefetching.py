@@ -72,3 +72,14 @@ def test_a_script_that_polls_its_queue_gets_its_batch(monkeypatch):
     while ready.empty():
         time.sleep(0.01)
     assert ready.get() == thread.ident
+
+
+def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
+    results = queue.Queue()
+
+    def train():
+        prefetching.note_training()
+        results.put(prefetching.on_demand(threading.get_ident))
+
+    (thread := threading.Thread(target=train)).start()
+    assert results.get() == thread.ident
