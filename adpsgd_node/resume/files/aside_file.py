@@ -176,6 +176,15 @@ class AsideFile:
             with contextlib.suppress(OSError):  # a file that is mounted by itself can only be overwritten
                 os.unlink(self.path)
 
+    def replace_by_copy(self) -> None:
+        """Give the present file content of its own, which its other hard links do not share."""
+        self.unseal()
+        try:
+            copy_durably(self.path, self._partial)
+            copy_durably(self._partial, self.path)
+        finally:
+            self._partial.unlink(missing_ok=True)
+
     def drop_unused_link(self) -> None:
         """Give up a hard link if the script's call has not removed the name, as the next write would change both."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):

@@ -139,8 +139,12 @@ class Journal:
         self._list(file)
         if file.kind is PathKind.FILE and change is not Change.APPEND and not file.has_content:
             file.keep(Change.MODIFY if path in self._uses() else change)
-        elif change is Change.OVERWRITE and os.path.isfile(path) and os.lstat(path).st_nlink > 1:
-            os.unlink(path)  # the replay has made this name a hard link, perhaps to an earlier file
+        elif change is not Change.UNLINK and os.path.isfile(path) and (found := os.lstat(path)).st_nlink > 1:
+            # The replay has made this name a hard link, perhaps to an earlier file, which a write would change, too.
+            if change is Change.OVERWRITE:
+                os.unlink(path)
+            elif found.st_ino != file.inode and path not in self._uses():
+                file.replace_by_copy()
         file.unseal()
         return file
 

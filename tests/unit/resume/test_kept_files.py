@@ -86,6 +86,14 @@ def by_appended_array(value):
         np.save(file, np.full(4, value))
 
 
+def by_hard_link(value, mode):
+    if value == 1:
+        written(value)
+    else:
+        os.link("file", "best")
+        written(value, mode, "best")
+
+
 WAYS = {
     "torch": lambda value: torch.save(obj=value, f=Path("file")),
     "safetensors": lambda value: safetensors.torch.save_file({"w": torch.tensor([value])}, "file"),
@@ -101,6 +109,8 @@ WAYS = {
     "new folder": lambda value: (os.mkdir("epoch"), written(value, name="epoch/file")),
     "renamed folder": by_folder,
     "link": lambda value: (Path("best").unlink(missing_ok=True), Path("best").symlink_to(f"epoch_{value}")),
+    "update by a hard link": lambda value: by_hard_link(value, "r+"),
+    "append by a hard link": lambda value: by_hard_link(value, "a"),
     "appended array": by_appended_array,
     "removal": lambda value: written(value) if value == 1 else os.remove("file"),
 }
