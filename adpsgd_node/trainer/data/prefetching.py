@@ -1,4 +1,4 @@
-"""Let the training thread take the batches that a prefetching thread of the script asks for.
+"""Load the batches of a prefetching thread in the training thread, when the script needs them.
 
 Such a thread, like that of `BackgroundGenerator`, reads the loader and fills a `queue.Queue`. How far it is ahead
 changes from step to step, so the node could not tell which batches a step has had. And taking a batch may end the pass,
@@ -61,7 +61,7 @@ def on_demand(take: Callable[[], Any]) -> Any:
 
 
 class _Request:
-    """A thread's wish for its next batch."""
+    """A thread's request for its next batch."""
 
     def __init__(self, take: Callable[[], Any], code: CodeType) -> None:
         self.batch: futures.Future[Any] = futures.Future()
@@ -78,7 +78,7 @@ class _Request:
             condition.notify_all()
 
     def _wait(self, condition: threading.Condition, _timeout: float | None = None) -> bool:
-        """Take the place of one call of `condition.wait`, which `Queue.get` repeats while the queue is empty."""
+        """Replace one call of `condition.wait`, which `Queue.get` repeats while the queue is empty."""
         del vars(condition)["wait"]
         _is_served[self._code] = True
         if not self.claim():
