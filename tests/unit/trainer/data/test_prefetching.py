@@ -70,7 +70,7 @@ def test_a_script_that_polls_its_queue_gets_its_batch(monkeypatch):
     monkeypatch.setattr(prefetching, "PATIENCE_S", 0.01)
     thread, ready = prefetch(threading.get_ident)
     while ready.empty():
-        time.sleep(0.01)
+        time.sleep(0.01)  # the script polls
     assert ready.get() == thread.ident
 
 
