@@ -80,7 +80,7 @@ class _Request:
     def _wait(self, condition: threading.Condition, _timeout: float | None = None) -> bool:
         """Replace one call of `condition.wait`, which `Queue.get` repeats while the queue is empty."""
         del vars(condition)["wait"]
-        _is_served[self._code] = True
+        _is_served.setdefault(self._code, True)  # a script that has polled once may do so again
         if not self.claim():
             return True
         condition.release()

@@ -83,3 +83,14 @@ def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
 
     (thread := threading.Thread(target=train)).start()
     assert results.get() == thread.ident
+
+
+def test_a_script_that_has_polled_is_not_waited_for_again(monkeypatch):
+    monkeypatch.setattr(prefetching, "PATIENCE_S", 0.01)
+    for _ in range(2):
+        thread, ready = prefetch(threading.get_ident)
+        while ready.empty():
+            time.sleep(0.01)  # the script polls
+        assert ready.get() == thread.ident
+        with pytest.raises(queue.Empty):
+            ready.get(timeout=0.1)
