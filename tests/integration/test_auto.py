@@ -63,6 +63,11 @@ async def test_a_script_that_it_cannot_follow_ends_with_the_lines_to_add(nodes: 
     assert "loader = node.loader(loader)" in node.text()
 
 
+@pytest.mark.slow
+async def test_a_script_trains_towards_any_number_of_epochs(nodes: Nodes) -> None:
+    await start(nodes, SGD + LOOP + "    print('ended', epoch, flush=True)", "--auto", "--epochs=1e30").says("ended 1")
+
+
 async def test_a_script_that_joins_itself_is_left_alone(nodes: Nodes) -> None:
     patched = "assert not hasattr(DataLoader.__iter__, '__wrapped__')\n"
     node = start(

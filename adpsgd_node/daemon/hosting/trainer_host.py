@@ -47,6 +47,7 @@ from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
+from adpsgd_node.wire.limits import MAX_TOTAL
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, FinalConsensus, Go, Ready, Saved
 
 SCRIPT_END_S = 30.0
@@ -160,7 +161,7 @@ class TrainerHost:
             max_shard_bytes=node.config.max_shard_size,
             scale_lr=node.config.trainer.scale_lr,
             target_steps=node.config.target.steps or 0,
-            target_epochs=int(node.config.target.epochs or 0),
+            target_epochs=int(min(node.config.target.epochs or 0, MAX_TOTAL)),
         )
 
     def _earlier_frozen_files(self, model_buffer: ModelBuffer, resumed: bool) -> list[Path]:
