@@ -24,15 +24,17 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.source.frames import local_variables, script_frames
 from adpsgd_node.system.patches import Patch
 
-PATIENCE_S = 10.0
-"""How long a thread waits for the script's first `get`. A script that polls its queue never waits in one."""
+PATIENCE_S = 120.0
+"""How long a thread waits for the script's first `get`. The script may evaluate first, or wait for another signal."""
+MAX_LOOKS = 10
+"""A script polls if it finds the queue empty more often than this for one batch. Fewer looks may only be for a log."""
 POLL_S = 0.2
 """How often a waiting thread looks whether the script wants it to end."""
 
 _is_served: dict[CodeType, bool] = {}
 """For each function that fills a queue, whether the script waits for that queue; no entry until that is known."""
 _thread = threading.local()
-"""Has the attribute `trains` in each thread that has called `note_training`."""
+"""Has the attribute `trains` in a thread that has called `note_training`, and `is_polled` if its queue is polled."""
 
 
 def note_training() -> None:
@@ -42,22 +44,31 @@ def note_training() -> None:
 
 def on_demand(take: Callable[[], Any]) -> Any:
     """Return the batch that `take` returns. In a thread that fills a queue, the queue's reader makes that call."""
-    trains = hasattr(_thread, "trains") or threading.current_thread() is threading.main_thread()
-    if trains or (found := _filling()) is None:
+    if _trains() or hasattr(_thread, "is_polled") or (found := _filling()) is None:
         return take()
     code, queues = found
     request, deadline = _Request(take, code), time.monotonic() + PATIENCE_S
-    for queue in queues:
-        request.post(queue)
-    while not request.batch.done():
-        is_patient = _is_served.get(code, time.monotonic() < deadline)
-        if (not is_patient or _is_joined()) and request.claim():
-            _is_served.setdefault(code, False)
-            return take()
-        if not threading.main_thread().is_alive() and request.claim():
-            raise StopIteration
-        futures.wait([request.batch], POLL_S)
+    try:
+        while not request.batch.done():
+            if request.looks > MAX_LOOKS:
+                _thread.is_polled = True
+            elif time.monotonic() > deadline:
+                _is_served.setdefault(code, False)
+            if (hasattr(_thread, "is_polled") or not _is_served.get(code, True) or _is_joined()) and request.claim():
+                return take()
+            if not threading.main_thread().is_alive() and request.claim():
+                raise StopIteration
+            for queue in queues:  # each time, as another thread may have posted to the same queue
+                request.post(queue)
+            futures.wait([request.batch], POLL_S)
+    finally:
+        for queue in queues:
+            vars(queue).pop("_qsize", None)
     return request.batch.result()
+
+
+def _trains() -> bool:
+    return hasattr(_thread, "trains") or threading.current_thread() is threading.main_thread()
 
 
 class _Request:
@@ -65,6 +76,7 @@ class _Request:
 
     def __init__(self, take: Callable[[], Any], code: CodeType) -> None:
         self.batch: futures.Future[Any] = futures.Future()
+        self.looks = 0
         self._take, self._code, self._claimed = take, code, threading.Lock()
 
     def claim(self) -> bool:
@@ -75,12 +87,19 @@ class _Request:
         """Make the thread that waits for this queue answer the request, even if that thread is waiting already."""
         with (condition := queue.not_empty):
             Patch.PREFETCHING.put(condition, "wait", functools.partial(self._wait, condition))
+            Patch.PREFETCHING.put(queue, "_qsize", functools.partial(self._size, queue))
             condition.notify_all()
+
+    def _size(self, queue: Queue[Any]) -> int:
+        """Replace `Queue._qsize`, which `empty`, `full`, `qsize` and `get_nowait` all call."""
+        size = type(queue)._qsize(queue)
+        self.looks += not size and _trains() and not self._claimed.locked()
+        return size
 
     def _wait(self, condition: threading.Condition, _timeout: float | None = None) -> bool:
         """Replace one call of `condition.wait`, which `Queue.get` repeats while the queue is empty."""
         del vars(condition)["wait"]
-        _is_served.setdefault(self._code, True)  # a script that has polled once may do so again
+        _is_served.setdefault(self._code, True)
         if not self.claim():
             return True
         condition.release()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 import time
@@ -66,12 +67,30 @@ def test_a_thread_that_is_joined_takes_its_batches_itself():
     assert [ready.get(), ready.get()] == [thread.ident] * 2
 
 
-def test_a_script_that_polls_its_queue_gets_its_batch(monkeypatch):
-    monkeypatch.setattr(prefetching, "PATIENCE_S", 0.01)
-    thread, ready = prefetch(threading.get_ident)
+def by_size(ready):
     while ready.empty():
         time.sleep(0.01)  # the script polls
-    assert ready.get() == thread.ident
+    return ready.get()
+
+
+def without_waiting(ready):
+    while True:
+        with contextlib.suppress(queue.Empty):
+            return ready.get_nowait()
+
+
+@pytest.mark.parametrize("poll", [by_size, without_waiting])
+@pytest.mark.parametrize("waits", [0, 1])
+def test_a_script_that_polls_its_queue_gets_its_batches(poll, waits):
+    thread, ready = prefetch(threading.get_ident, waits + 2)
+    assert [ready.get() for _ in range(waits)] == [threading.get_ident()] * waits
+    assert [poll(ready), poll(ready)] == [thread.ident] * 2
+    assert prefetch(threading.get_ident)[1].get() == threading.get_ident()
+
+
+def test_a_script_may_log_the_size_of_its_queue():
+    _, ready = prefetch(threading.get_ident, 100)
+    assert {(ready.qsize(), ready.get()) for _ in range(100)} == {(0, threading.get_ident())}
 
 
 def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
@@ -85,12 +104,15 @@ def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
     assert results.get() == thread.ident
 
 
-def test_a_script_that_has_polled_is_not_waited_for_again(monkeypatch):
-    monkeypatch.setattr(prefetching, "PATIENCE_S", 0.01)
+def test_a_script_that_waits_for_another_signal_is_waited_for_once(monkeypatch):
+    for patience_s in (0.01, 1000):
+        monkeypatch.setattr(prefetching, "PATIENCE_S", patience_s)
+        prefetch((taken := threading.Event()).set)
+        assert taken.wait(60)
+
+
+def test_two_threads_may_fill_one_queue():
+    ready = queue.Queue()
     for _ in range(2):
-        thread, ready = prefetch(threading.get_ident)
-        while ready.empty():
-            time.sleep(0.01)  # the script polls
-        assert ready.get() == thread.ident
-        with pytest.raises(queue.Empty):
-            ready.get(timeout=0.1)
+        threading.Thread(target=lambda: ready.put(prefetching.on_demand(threading.get_ident)), daemon=True).start()
+    assert [ready.get(), ready.get()] == [threading.get_ident()] * 2
