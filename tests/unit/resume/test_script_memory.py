@@ -15,6 +15,8 @@ import torch
 from adpsgd_node.resume import script_memory, variables
 from support.counted_script import counted_scripts
 
+pytestmark = pytest.mark.extended
+
 HEAD = """
 import copy, dataclasses, json, os, sys, torch
 def progress(): return script.header.global_samples

@@ -11,6 +11,8 @@ from adpsgd_node.resume.epochs import record, trained_epochs
 from adpsgd_node.resume.epochs.record import ReplayError
 from support.restarted_script import Machine, script
 
+pytestmark = pytest.mark.extended
+
 
 def in_function(source: str) -> str:
     return f"def main():\n{textwrap.indent(source, '    ')}\nmain()"

@@ -12,6 +12,8 @@ import pytest
 
 from support.counted_script import CountedScript, counted_scripts
 
+pytestmark = pytest.mark.extended
+
 counted = pytest.fixture(counted_scripts)
 
 HEAD = """

@@ -7,6 +7,8 @@ import pytest
 from adpsgd_node.errors import ConfigError
 from support.counted_script import CountedScript, counted_scripts
 
+pytestmark = pytest.mark.extended
+
 counted = pytest.fixture(counted_scripts)
 
 

@@ -8,6 +8,8 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from support.accumulating_script import LOSS, PARTS, AccumulatingScript, accumulating_scripts
 
+pytestmark = pytest.mark.extended
+
 accumulating = pytest.fixture(accumulating_scripts)
 
 # Each loop notes a mean loss.

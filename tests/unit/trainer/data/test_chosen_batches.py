@@ -22,6 +22,8 @@ from adpsgd_node.trainer.randomness import seed_own_generators
 from adpsgd_node.trainer.reporting import unchanged_script
 from support.joined_script import new_header
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def unchanged(monkeypatch: pytest.MonkeyPatch) -> None:

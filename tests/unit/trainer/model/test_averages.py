@@ -19,6 +19,8 @@ from adpsgd_node.trainer.model import averages as averages_module
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.decay import MissingUpdates, Position
 
+pytestmark = pytest.mark.extended
+
 STEPS, SPEED, RATE = 600, 3, 0.005
 
 

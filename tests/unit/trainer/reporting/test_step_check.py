@@ -21,6 +21,8 @@ from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.trainer.reporting import unchanged_script
 from support.assigning_daemon import reading_ahead, scripts
 
+pytestmark = pytest.mark.extended
+
 SIZE, BATCH = 80, 4
 TWO = DataParallelRank(0, 2)
 
