@@ -61,8 +61,9 @@ async def finish_of(nodes: Nodes, group: list[NodeProcess]) -> dict:
 
 async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_of_all_nodes(nodes: Nodes) -> None:
     group = await start_two(nodes)
-    status = await group[0].wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
-    assert status.samples_target > EPOCHS * SIZE
+    await group[0].wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
+    # The daemon shows a gain at once, but the target grows only when a script has counted its first extra sample.
+    status = await group[0].wait_for(lambda status: status.samples_target > EPOCHS * SIZE, "extra samples")
     assert status.fraction < status.samples_total / (EPOCHS * SIZE)
     assert "--no-adascale" in group[0].text()
     for node in group:
