@@ -42,6 +42,17 @@ def generated(loader):
             return
         yield batch
 
+def awaited(loader):
+    ready = queue.Queue(4)
+    def fill():
+        for batch in loader:
+            ready.put(batch)
+    with ThreadPoolExecutor(1) as pool:
+        filled = pool.submit(fill)
+        for _ in range(len(loader)):
+            yield ready.get()
+        filled.result()
+
 def submitted(loader):
     with ThreadPoolExecutor(1) as pool:
         batches = iter(loader)
@@ -102,6 +113,15 @@ async def test_a_stopped_script_ends_with_the_weights_of_plain_python(nodes: Nod
 async def test_a_loop_of_any_name_begins_the_run_at_its_checkpoint(nodes: Nodes, batches: str) -> None:
     expected, log = write_script(nodes, batches, done=4), await log_of_node(nodes)
     assert "the run begins at 480 samples" in log
+    assert re.findall(r"result \S+|WARNING.*", log) == [expected], log
+
+
+@pytest.mark.slow
+async def test_a_script_that_waits_for_its_threads_future_ends_with_the_weights_of_plain_python(nodes: Nodes) -> None:
+    expected, script = write_script(nodes, "awaited(loader)", **SCHEDULE), nodes.folder / "train.py"
+    impatient = "from adpsgd_node.trainer.data import prefetching\nprefetching.PATIENCE_S = 5\n"
+    script.write_text(impatient + script.read_text())
+    log = await log_of_node(nodes)
     assert re.findall(r"result \S+|WARNING.*", log) == [expected], log
 
 

@@ -21,11 +21,12 @@ from types import CodeType
 from typing import Any
 
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.source.frames import local_variables, script_frames
+from adpsgd_node.source.frames import is_of_script, local_variables, script_frames
 from adpsgd_node.system.patches import Patch
 
 PATIENCE_S = 120.0
-"""How long a thread waits for the script's first `get`. The script may evaluate first, or wait for another signal."""
+"""How long a thread waits for the script's first `get`, or for a script that stands still. The script may be
+evaluating or saving, but it may also be waiting for another signal of that thread."""
 MAX_LOOKS = 10
 """A script polls if it finds the queue empty more often than this for one batch. Fewer looks may only be for a log."""
 POLL_S = 0.2
@@ -33,6 +34,10 @@ POLL_S = 0.2
 
 _is_served: dict[CodeType, bool] = {}
 """For each function that fills a queue, whether the script waits for that queue; no entry until that is known."""
+_waiting_lines: set[tuple[CodeType, int]] = set()
+"""Where the script has stood still for `PATIENCE_S`. A script that waits there in every epoch loses that time once."""
+_trainers: dict[int, None] = {}
+"""The ids of the threads that have called `note_training`, in the order of their first calls."""
 _thread = threading.local()
 """Has the attribute `trains` in a thread that has called `note_training`, and `is_polled` if its queue is polled."""
 
@@ -40,6 +45,7 @@ _thread = threading.local()
 def note_training() -> None:
     """Note that this thread trains. It then takes its own batches, although it may report its results to a queue."""
     _thread.trains = True
+    _trainers[threading.get_ident()] = None
 
 
 def on_demand(take: Callable[[], Any]) -> Any:
@@ -47,14 +53,15 @@ def on_demand(take: Callable[[], Any]) -> Any:
     if _trains() or hasattr(_thread, "is_polled") or (found := _filling()) is None:
         return take()
     code, queues = found
-    request, deadline = _Request(take, code), time.monotonic() + PATIENCE_S
+    request, deadline, script = _Request(take, code), time.monotonic() + PATIENCE_S, _ScriptWatch()
     try:
         while not request.batch.done():
             if request.looks > MAX_LOOKS:
                 _thread.is_polled = True
             elif time.monotonic() > deadline:
                 _is_served.setdefault(code, False)
-            if (hasattr(_thread, "is_polled") or not _is_served.get(code, True) or _is_joined()) and request.claim():
+            is_unserved = hasattr(_thread, "is_polled") or not _is_served.get(code, True)
+            if not request.is_claimed and (is_unserved or _is_joined() or script.stands_still()) and request.claim():
                 return take()
             if not threading.main_thread().is_alive() and request.claim():
                 raise StopIteration
@@ -79,6 +86,10 @@ class _Request:
         self.looks = 0
         self._take, self._code, self._claimed = take, code, threading.Lock()
 
+    @property
+    def is_claimed(self) -> bool:
+        return self._claimed.locked()
+
     def claim(self) -> bool:
         """Return whether the caller is the first that wants to answer this request."""
         return self._claimed.acquire(blocking=False)
@@ -93,7 +104,7 @@ class _Request:
     def _size(self, queue: Queue[Any]) -> int:
         """Replace `Queue._qsize`, which `empty`, `full`, `qsize` and `get_nowait` all call."""
         size = type(queue)._qsize(queue)
-        self.looks += not size and _trains() and not self._claimed.locked()
+        self.looks += not size and _trains() and not self.is_claimed
         return size
 
     def _wait(self, condition: threading.Condition, _timeout: float | None = None) -> bool:
@@ -113,6 +124,34 @@ class _Request:
         finally:
             condition.acquire()
         return True
+
+
+class _ScriptWatch:
+    """Notices that the script waits for a prefetching thread outside `get`, as for a future, an event or a flag."""
+
+    def __init__(self) -> None:
+        self._function: CodeType | None = None
+        self._deadline = 0.0
+
+    def stands_still(self) -> bool:
+        """Return whether all looks for `PATIENCE_S` have found the script in one function, or did so on this line."""
+        line = _script_line()
+        if (function := line[0] if line else None) is not self._function:
+            self._function, self._deadline = function, time.monotonic() + PATIENCE_S
+        elif line and time.monotonic() > self._deadline:
+            _waiting_lines.add(line)
+        return line in _waiting_lines
+
+
+def _script_line() -> tuple[CodeType, int] | None:
+    """Return the training thread's innermost line outside the standard library; None while torch or the node works."""
+    stacks = sys._current_frames()
+    del stacks[threading.get_ident()]  # this frame would form a cycle, which keeps the script's tensors alive
+    threads = (threading.main_thread().ident or 0, *_trainers)
+    frame = next(filter(None, map(stacks.get, reversed(threads))), None)
+    while frame is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names:
+        frame = frame.f_back
+    return (frame.f_code, frame.f_lineno) if frame is not None and is_of_script(frame) else None
 
 
 def _filling() -> tuple[CodeType, list[Queue[Any]]] | None:

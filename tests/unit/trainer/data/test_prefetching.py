@@ -6,8 +6,10 @@ import contextlib
 import queue
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import torch
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data import prefetching
@@ -16,6 +18,8 @@ from adpsgd_node.trainer.data import prefetching
 @pytest.fixture(autouse=True)
 def _without_earlier_threads(monkeypatch):
     monkeypatch.setattr(prefetching, "_is_served", {})
+    monkeypatch.setattr(prefetching, "_waiting_lines", set())
+    monkeypatch.setattr(prefetching, "_trainers", {})
     monkeypatch.setattr(prefetching, "PATIENCE_S", 1000)
 
 
@@ -109,6 +113,41 @@ def test_a_script_that_waits_for_another_signal_is_waited_for_once(monkeypatch):
         monkeypatch.setattr(prefetching, "PATIENCE_S", patience_s)
         prefetch((taken := threading.Event()).set)
         assert taken.wait(60)
+
+
+def for_event(done):
+    done.wait(60)
+
+
+def for_flag(done):
+    deadline = time.monotonic() + 60
+    while not done.is_set() and time.monotonic() < deadline:
+        time.sleep(0.01)  # the script polls
+
+
+@pytest.mark.parametrize("wait", [for_event, for_flag])
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_script_may_wait_for_another_signal_after_its_last_get(monkeypatch, wait, in_thread):
+    def epoch(patience_s):
+        prefetching.note_training()
+        monkeypatch.setattr(prefetching, "PATIENCE_S", 1000)
+        assert prefetch(threading.get_ident)[1].get() == threading.get_ident()
+        monkeypatch.setattr(prefetching, "PATIENCE_S", patience_s)
+        prefetch((done := threading.Event()).set)
+        wait(done)
+        return done.is_set()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert list((pool.map if in_thread else map)(epoch, (0.3, 1000))) == [True, True]
+
+
+def test_a_long_computation_is_no_wait_for_the_thread(monkeypatch):
+    prefetch(threading.get_ident)[1].get()
+    (model := torch.nn.Module()).forward = time.sleep
+    monkeypatch.setattr(prefetching, "PATIENCE_S", 0.5)
+    _, ready = prefetch(threading.get_ident)
+    model(1.5)
+    assert ready.get() == threading.get_ident()
 
 
 def test_two_threads_may_fill_one_queue():
