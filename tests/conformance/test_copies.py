@@ -26,7 +26,7 @@ from support.exact_view import exact_view
 from support.fake_cuda import FakeCuda
 from support.replicas import Bound, bind
 
-pytestmark = pytest.mark.usefixtures("seeded")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("seeded")]
 
 CHUNKS = 1000
 

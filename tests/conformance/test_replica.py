@@ -16,7 +16,7 @@ from adpsgd_node.errors import ModelError
 from support.exact_view import exact_view
 from support.replicas import CASES, Bound, bind, vector, whole
 
-pytestmark = pytest.mark.usefixtures("seeded")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("seeded")]
 
 
 def network() -> nn.Module:

@@ -8,6 +8,8 @@ from fuzz.arithmetic import CALLS, attack_arithmetic
 from adpsgd_node.kernels.by_numpy import NumpyKernels
 from adpsgd_node.kernels.compiled import CompiledKernels
 
+pytestmark = pytest.mark.extended
+
 TRIES = 200
 
 

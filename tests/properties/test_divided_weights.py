@@ -26,6 +26,8 @@ from adpsgd_node.trainer.weighted_backward import backward_with
 from support.composed_loops import STEPS, TOOLS, ComposedLoop
 from support.counted_script import run_code
 
+pytestmark = pytest.mark.extended
+
 MOST_ROWS = 3
 
 

@@ -22,6 +22,8 @@ from support.memory_net.fault import LinkFault
 from support.memory_net.network import MemoryNetwork
 from support.virtual_clock import run_virtual
 
+pytestmark = pytest.mark.extended
+
 
 @settings(max_examples=60, deadline=None)
 @given(

@@ -10,6 +10,8 @@ import pytest
 
 from support import replayed_files
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(("first", "end"), [(0, 48), pytest.param(48, 400, marks=pytest.mark.slow)])
 def test_a_replay_is_undone_and_no_content_is_lost(tmp_path: Path, first: int, end: int) -> None:

@@ -23,6 +23,8 @@ from adpsgd_node.trainer.data import stream_position
 from adpsgd_node.trainer.node import loop_of
 from support.assigning_daemon import Script, scripts
 
+pytestmark = pytest.mark.extended
+
 Run = Callable[..., list[Any]]
 
 

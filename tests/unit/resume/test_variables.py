@@ -8,6 +8,8 @@ import pytest
 
 from support.restarted_script import Machine, script
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Machine:

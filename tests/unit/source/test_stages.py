@@ -6,6 +6,8 @@ import pytest
 
 from support.counted_script import counted_scripts
 
+pytestmark = pytest.mark.extended
+
 counted = pytest.fixture(counted_scripts)
 
 

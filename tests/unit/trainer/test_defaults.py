@@ -19,6 +19,8 @@ from adpsgd_node.trainer.model.inventory import take_inventory
 from support.joined_script import Start, exchange, fake_daemons, until
 from support.trainer_world import Member, together
 
+pytestmark = pytest.mark.extended
+
 
 @contextlib.contextmanager
 def default_dtype(dtype: torch.dtype) -> Iterator[None]:

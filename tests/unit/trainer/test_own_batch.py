@@ -16,6 +16,8 @@ from adpsgd_node.core.reference import StepSize
 from support.assigning_daemon import Script
 from support.counted_script import CountedScript, counted_scripts
 
+pytestmark = pytest.mark.extended
+
 FIRST = StepSize(batch=8, rate=0.1, epoch_steps=10, steps=40)
 GAIN = {"rate_factor": 2.0, "weight": 1.0, "weighs_samples": 1, "reference": FIRST}
 

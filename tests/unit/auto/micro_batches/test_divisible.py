@@ -6,6 +6,8 @@ import pytest
 
 from support.accumulating_script import accumulating_scripts
 
+pytestmark = pytest.mark.extended
+
 accumulating = pytest.fixture(accumulating_scripts)
 
 HEAD = """

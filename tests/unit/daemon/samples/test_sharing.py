@@ -19,6 +19,8 @@ from support.memory_net.fault import LinkFault
 from support.sample_group import BATCH, SampleGroup, SamplingNode
 from support.virtual_clock import in_virtual_time
 
+pytestmark = pytest.mark.extended
+
 SIZE = 4_000
 
 

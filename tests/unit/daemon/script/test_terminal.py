@@ -13,6 +13,8 @@ import pytest
 from support.patience import Patience
 from support.terminal import Terminal
 
+pytestmark = pytest.mark.extended
+
 # The parts of a node that run its script.
 NODE = """
 import asyncio, os, signal, sys

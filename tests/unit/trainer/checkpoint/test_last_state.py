@@ -24,6 +24,8 @@ from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSa
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Start, Training, fake_daemons, new_header, until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def daemon(start: Start, tmp_path: Path) -> FakeDaemon:

@@ -17,6 +17,8 @@ from adpsgd_node.trainer.data import stream_position
 from adpsgd_node.trainer.data.loader import Batches
 from support.assigning_daemon import Script
 
+pytestmark = pytest.mark.extended
+
 
 class Rows(IterableDataset[int]):
     def __init__(self, count: int = 96) -> None:

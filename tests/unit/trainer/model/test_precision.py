@@ -21,6 +21,8 @@ from adpsgd_node.trainer.model.save import take_best, write_state_dict
 from adpsgd_node.trainer.model.state_tensors import StateTensors
 from support.quantized import WIDTH, EightBit, FourBit, Plain, Tuned, digests_of, saved
 
+pytestmark = pytest.mark.extended
+
 DTYPES = (torch.bfloat16, torch.float16, torch.float32)
 PAIRS = list(itertools.permutations(DTYPES, 2))
 KINDS = [Plain, FourBit, EightBit]

@@ -21,6 +21,8 @@ from support.delayed_copy_engine import DelayedCopyEngine
 from support.mesh import RANKS, Mesh
 from support.replicas import DTYPES, bind, whole
 
+pytestmark = pytest.mark.extended
+
 STEPS, SHARDED_STEPS = 60, 80
 PLAIN_AND_NARROW = (torch.float32, torch.bfloat16)
 

@@ -15,6 +15,8 @@ from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.rate.foreign import CALLING
 from support.assigning_daemon import scripts
 
+pytestmark = pytest.mark.extended
+
 TWO = DataParallelRank(0, 2)
 
 
