@@ -217,6 +217,9 @@ class GrpcTransport(Transport):
             call.cancel()
             self._channels.call_unanswered(peer, channel)
             raise UnreachableError(f"cannot open stream {name}: no answer within {OFFER_S:g} s") from None
+        except asyncio.CancelledError:
+            call.cancel()  # releases the channel
+            raise
         except RPC_FAILURES:
             return plain  # the first use of the stream reports what is wrong
         offer = metadata_value(answer, BULK_KEY)
@@ -224,7 +227,11 @@ class GrpcTransport(Transport):
             return plain
         more = (metadata_value(answer, MORE_KEY) or "").split()[: connections - 1]
         secret = metadata_value(answer, SEAL_KEY) if self._credentials.secure else None
-        connection = await self._connect(peer, offer, more, secret or "", salt)
+        try:
+            connection = await self._connect(peer, offer, more, secret or "", salt)
+        except asyncio.CancelledError:
+            call.cancel()
+            raise
         if connection is None:
             call.cancel()
             return await self._open(peer, method, connections=1 if more else 0)

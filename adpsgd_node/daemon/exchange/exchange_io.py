@@ -120,6 +120,8 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Number of exchanges that peers have started and that run or wait for admission."""
         self._streams: dict[NodeId, set[Stream]] = {}
         """Streams of all exchanges that run or wait for admission, in both roles."""
+        self._opening: dict[NodeId, asyncio.Timeout] = {}
+        """For each exchange that this node has started and that has no stream yet, the means to end it."""
 
     def set_model_buffer(self, model_buffer: ModelBuffer, own: Sequence[int] = ()) -> None:
         """Use this model buffer for all further exchanges.
@@ -224,6 +226,8 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def peer_dead(self, peer: NodeId) -> None:
         """Break the running exchanges with a member that counts as dead."""
+        if (opening := self._opening.pop(peer, None)) is not None:
+            opening.reschedule(0)  # the transport would wait much longer, and this node would call no other meanwhile
         for stream in list(self._streams.get(peer, ())):
             stream.cancel()
         self._changed.notify()  # `wait_until_quiet` waits only for live peers
@@ -265,14 +269,18 @@ class ExchangeIO(ExchangeHost[Undo]):
         assert self.model_buffer is not None
         assert self.averager is not None
         averager, loop = self.averager, asyncio.get_running_loop()
-        await wait_for_recent_parameters(self.model_buffer)
-        started, first_step = loop.time(), self.model_buffer.header.step
         try:
-            bulk = 4 * self.model_buffer.layout.elements >= BULK_BYTES
-            stream = await self._transport.open(address, StreamMethod.EXCHANGE, bulk=bulk)
-        except TransportError as error:
-            outcome = Outcome.UNREACHABLE
-            return ExchangeReport(role=Role.INITIATOR, peer=peer, outcome=outcome, cause=str(error))
+            async with asyncio.timeout(None) as opening:
+                self._opening[peer] = opening
+                await wait_for_recent_parameters(self.model_buffer)
+                started, first_step = loop.time(), self.model_buffer.header.step
+                bulk = 4 * self.model_buffer.layout.elements >= BULK_BYTES
+                stream = await self._transport.open(address, StreamMethod.EXCHANGE, bulk=bulk)
+        except (TransportError, TimeoutError) as error:
+            cause = f"{peer.name} does not run any more" if opening.expired() else str(error)
+            return ExchangeReport(role=Role.INITIATOR, peer=peer, outcome=Outcome.UNREACHABLE, cause=cause)
+        finally:
+            self._opening.pop(peer, None)
         open_, rate = self._open(peer, exchange_id, coding, fraction), self._rates.of(peer)
         initiation = Initiation(
             stream,

@@ -50,6 +50,21 @@ async def _cut_off_in_mid_exchange() -> tuple[ExchangeCluster, ClusterNode, Clus
 
 
 @in_virtual_time
+async def test_the_death_of_a_peer_ends_an_exchange_that_is_still_connecting(monkeypatch) -> None:
+    cluster, one, two = await _pair()
+    with monkeypatch.context() as frozen:
+        frozen.setattr(one.engine._transport, "open", lambda *_, **__: asyncio.Event().wait())
+        running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))
+        await asyncio.sleep(DELAY_S)  # until it connects
+        one.engine.peer_dead(two.id)
+        one.engine.peer_dead(two.id)
+        assert (await asyncio.wait_for(running, DELAY_S)).outcome is Outcome.UNREACHABLE
+    assert (await one.engine.initiate(two.id, two.address, EXACT)).outcome is Outcome.COMPLETE
+    one.engine.peer_dead(two.id)
+    await cluster.close()
+
+
+@in_virtual_time
 async def test_exchange_that_breaks_with_a_peer_whose_boot_is_over_is_abandoned_and_not_reconciled_for_ever() -> None:
     cluster, one, two = await _pair()
     running = asyncio.create_task(one.engine.initiate(two.id, two.address, EXACT))

@@ -386,3 +386,22 @@ async def test_nothing_is_sent_at_once_on_a_broken_connection(connected: Ends) -
     assert not one.end_now()
     with pytest.raises(StreamBrokenError):
         await within(one.send(b"x"))
+
+
+async def test_a_stream_that_is_cancelled_while_it_connects_releases_its_channel(
+    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
+    dials, released = asyncio.Event(), asyncio.Event()
+    release = caller._channels.release
+    with monkeypatch.context() as frozen:
+        frozen.setattr(BulkDialer, "_dial", lambda *_: dials.set() or asyncio.Event().wait())
+        frozen.setattr(caller._channels, "release", lambda *given: released.set() or release(*given))
+        opening = asyncio.create_task(caller.open(peer, StreamMethod.EXCHANGE, bulk=True))
+        await within(dials.wait())
+        (stream,) = caller._streams
+        opening.cancel()
+        await within(released.wait())
+        assert stream._call.cancelled()
+    await exchange(caller, peer)
+    assert len(accepted) == 1, "the peer keeps its bulk connections"
