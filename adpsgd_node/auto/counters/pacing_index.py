@@ -33,10 +33,15 @@ class PacingIndex:
             self._whole, self._is_cut = 0 if self._is_cut else self._so_far, False
         self._so_far = site.ticks
         self._is_cut |= not site.counted
-        if self._is_cut or site.ticks != self._whole:
-            return 0
-        batches = self._loop.decide(self._decide)
-        self._is_cut = batches > 0
+        batches = 0
+        if not self._is_cut and site.ticks == self._whole:
+            batches = self._loop.decide(self._decide)
+            self._is_cut = batches > 0
+        # The index cannot go back. If extra samples held the run behind it, the index would grow beyond its epoch.
+        steps, passes = self._loop.steps, self._loop.passes
+        if (shape := passes.shape) is not None and site.counted:  # a new pass is known only after its first batch
+            shown = min(shape.size, (site.counted + 1 + batches) * shape.batch)
+            steps.least = max(steps.least, passes.epoch * shape.size + shown)
         return batches
 
     def _decide(self) -> int:

@@ -43,6 +43,27 @@ def test_an_index_shows_the_runs_batch_while_the_accumulation_grows(counted: Cou
     assert sum(taken != wanted for _, _, taken, wanted in counted.noted) <= 5
 
 
+@pytest.mark.parametrize("header", ["enumerate(loader)", "Bar(enumerate(loader))"])
+def test_an_index_stays_with_the_run_when_the_other_node_pauses(counted: CountedScript, header: str) -> None:
+    script, step = counted.script, counted.script.step
+
+    def weighted_step() -> None:
+        run = script.header
+        run.weight, run.rate_factor = 0.6, 1.2
+        step()
+        others = min(run.samples, 100)
+        run.global_samples = run.samples + others
+        run.weighted_samples = run.samples - run.extra_samples + int(0.6 * others)
+
+    script.step = weighted_step
+    source = WARM_UP.replace("HEADER", header).replace("global_samples", "weighted_samples")
+    source = "    script.assign((0, 1000))" + source
+    counted.run(source.replace("len(taken), wanted", "i, wanted"), samples=200, counter=("i",))
+    assert max(index for _, _, index, _ in counted.noted) < 200
+    assert max(seen - run - wanted for run, seen, _, wanted in counted.noted) <= 1
+    assert script.header.extra_samples > 30
+
+
 def test_an_index_that_is_not_named_gets_the_advice(counted: CountedScript) -> None:
     counted.run(WARM_UP.replace("HEADER", "Bar(enumerate(loader))"), samples=200)
     assert [warning.endswith("--counter i") for warning in counted.warnings] == [True]
