@@ -187,6 +187,7 @@ class StepHooks:
         after: Callable[[], object],
         *,
         begin: Callable[[], bool] = lambda: False,
+        before_other: Callable[[], None] = lambda: None,
         skipped: Callable[[], None] = lambda: None,
         failed: Callable[[], None] = lambda: None,
         counted_index: int | None = None,
@@ -198,7 +199,8 @@ class StepHooks:
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
-        skipped: called in place of `after` for a step that does not count, because a `GradScaler` has skipped one.
+        before_other: called in place of `before` for a no-op step, and for a step that does not end its round.
+        skipped: called in place of `after` for a step that does not end its round, or that a `GradScaler` has skipped.
         failed: called if a hook raises.
         counted_index: see `StepCounter`.
         check_optimizer: called before each step of any optimizer in this process, whether or not it is among
@@ -215,7 +217,9 @@ class StepHooks:
         """None for a single optimizer, whose every step is a round."""
         self._pid, self._failed = os.getpid(), failed
         self._begin = begin
-        self._before = before
+        self._before, self._before_other = before, before_other
+        self._outermost = 0
+        """Index of the optimizer whose step the script has called last. Other optimizers may step inside it."""
         self._after = after
         self._skipped = skipped
         self._check_optimizer = check_optimizer
@@ -271,10 +275,15 @@ class StepHooks:
                     no_op.restore()
                 if self._round is None or not self._round.under_way:
                     self._no_op = self._begin()
+                if not self._stepping:
+                    self._outermost = ordinal
                 if self._no_op:
+                    self._before_other()
                     no_op.begin()
                 elif self._round is None or self._round.completes(ordinal):
                     self._before()
+                else:
+                    self._before_other()
             except BaseException:
                 self._failed()
                 raise
@@ -319,6 +328,8 @@ class StepHooks:
                     self._skipped()
                 elif self._round is None or self._round.step(ordinal):
                     self._after()
+                elif ordinal == self._outermost:
+                    self._skipped()
             except BaseException:
                 self._failed()
                 raise

@@ -554,6 +554,7 @@ class Node:
             step.prepare,
             step.complete,
             begin=step.begin,
+            before_other=step.defer_sigterm,
             skipped=self._exit_handlers.step_ended,
             failed=self._step_failed,
             counted_index=training.counted_index,
@@ -673,6 +674,8 @@ class Node:
         child = self._connection.child
         # If the daemon ends with this script, its last checkpoint needs the state, even if it has not asked for it.
         last = self._exit_handlers.terminated or (child is not None and child.is_running)
+        if self._exit_handlers.terminated and not (self._exit_handlers.in_step or self._strategy.waits):
+            self._saver.abandon_round()  # SIGTERM has waited for the optimizer that was stepping, if any
         self._saver.close(unasked=last and state is TrainerState.NONE)
         self._frozen.comparison.close()
         self._header.trainer_state = state

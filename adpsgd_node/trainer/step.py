@@ -144,6 +144,10 @@ class Step:
             self._header.hooks_s += time.thread_time() - began_s
         self.training.copies.before_step(copies, self.loop.progress)
 
+    def defer_sigterm(self) -> None:
+        """Make SIGTERM wait for the end of an optimizer's step for which `prepare` is not called."""
+        self.exit_handlers.in_step = not self.strategy.waits
+
     def complete(self) -> None:
         """Publish the parameters, count the step, and notify the daemon. A no-op step is neither published nor counted.
 
@@ -161,6 +165,7 @@ class Step:
         taken = loop.end_step()
         if loop.steps.no_op:
             self.saver.after_step()
+            self.exit_handlers.step_ended()
             self.connection.link.check()
             loop.stepped()
             self._ended_at = time.monotonic()

@@ -161,6 +161,10 @@ class StateSaver:
             self.save_if_requested()
         self._between_steps = False
 
+    def abandon_round(self) -> None:
+        """Note that the script ends while no optimizer steps. Each optimizer's state is whole, and can be saved."""
+        self._between_steps = True
+
     def save_together(self, all_have_written: Callable[[], bool]) -> int:
         """Do nothing and return 0: each rank has the whole model, so rank 0 saves the state alone.
 

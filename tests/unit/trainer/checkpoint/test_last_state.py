@@ -16,11 +16,13 @@ import pytest
 import torch
 from torch import nn
 
+from adpsgd_node import join
 from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.model_buffer import Command, TrainerState
 from adpsgd_node.model_buffer.header import SAVE_SIGNAL
 from adpsgd_node.trainer.checkpoint.state import capture
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
+from adpsgd_node.trainer.loop import Loop
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Start, Training, fake_daemons, new_header, until
 
@@ -227,3 +229,38 @@ def test_a_script_that_handles_sigterm_keeps_its_handler() -> None:
         print(heard, flush=True)
     """
     assert run(program) == (0, "['script']\nleaves\n")
+
+
+@pytest.mark.parametrize("staged", [False, True], ids=["shared", "staged"])
+@pytest.mark.parametrize(
+    ("moment", "steps"),
+    [("begin", [3, 3]), ("first", [4, 3]), ("between", [4, 3]), ("last", [4, 4]), ("no-op", [3, 3])],
+)
+def test_sigterm_at_any_moment_of_a_round_keeps_the_optimizers(
+    daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str, steps: list[int], staged: bool
+) -> None:
+    model = nn.Linear(4, 3)
+    first, last = optimizers = [torch.optim.Adam([one], lr=0.01) for one in model.parameters()]
+
+    def train() -> None:
+        with join(model, optimizers, batch_size=4, staged=staged) as node:
+
+            def at(*moments: str) -> None:
+                if moment in moments and node.step == 3:
+                    signal.raise_signal(signal.SIGTERM)
+
+            begin = Loop.begin_step
+            monkeypatch.setattr(Loop, "begin_step", lambda loop: at("begin") or begin(loop))
+            for _ in range(5):
+                if moment == "no-op" and node.step == 3:
+                    node._loop.skip_step(catching_up=False)
+                model(torch.randn(4, 4)).square().mean().backward()
+                first.step(lambda: at("first"))
+                at("between")
+                last.step(lambda: at("last", "no-op"))
+
+    with pytest.raises(SystemExit, match="143"):
+        train()
+    saved = [one["state"] for one in torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["optimizers"]]
+    assert [int(entry["step"]) for one in saved for entry in one["state"].values()] == steps
+    assert [one["param_groups"][0]["lr"] for one in saved] == [0.01, 0.01]
