@@ -42,6 +42,8 @@ class PacingIndex:
         if (shape := passes.shape) is not None and site.counted:  # a new pass is known only after its first batch
             shown = min(shape.size, (site.counted + 1 + batches) * shape.batch)
             steps.least = max(steps.least, passes.epoch * shape.size + shown)
+        if passes.current is not None:
+            passes.current.left_out += batches
         return batches
 
     def _decide(self) -> int:

@@ -143,6 +143,8 @@ class Pass:
     """How many of the taken batches were counted, or put back."""
     stepped: int = 0
     """Number of backward passes that the optimizer steps of this pass have used; 0 before its first step."""
+    left_out: int = 0
+    """Batches that the script's index has jumped over, if that index decides when the optimizer steps."""
     held_ahead: int | None = None
     """Batches that a wrapper of the loader has taken beyond those of the current step; None before the first step."""
     trains: bool = False
@@ -517,12 +519,12 @@ class Passes:
 
         Only a training pass ends early, and only after a whole step. Usually it does so when the run has trained the
         pass's epoch. A skipped pass ends after its first step.
+
+        As on one machine, the pass does not complete a step once the script's index has shown the loader's last batch.
         """
-        if (
-            not this.trains
-            or not self.step_batches
-            or (self.step_batches > 1 and self.is_within_step(this, this.taken))
-        ):
+        is_at_end = this.left_out and this.shape is not None and this.taken + this.left_out >= this.shape.length
+        is_within_step = self.step_batches > 1 and not is_at_end and self.is_within_step(this, this.taken)
+        if not this.trains or not self.step_batches or is_within_step:
             return False
         if run.ended:
             return bool(this.stepped) or not this.no_op

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from support.counted_script import CountedScript, counted_scripts
@@ -85,3 +87,28 @@ def test_a_counter_that_ends_the_loop_jumps_at_the_last_micro_batch(counted: Cou
     assert {taken for taken, _ in counted.noted} == {4}
     assert counted.noted_after_finish == [(4, 799)]
     assert counted.steps == pytest.approx(100, abs=2)
+
+
+@pytest.mark.parametrize("length", [47, 48, 50])
+@pytest.mark.parametrize("accumulation", [2, 3, 4, 8])
+def test_an_index_ends_with_its_epoch_even_within_a_step(
+    counted: CountedScript, accumulation: int, length: int
+) -> None:
+    script, step, chance, others = counted.script, counted.script.step, random.Random(length), []
+
+    def weighted_step() -> None:
+        run = script.header
+        run.weight, run.rate_factor = 0.6, 1.2
+        step()
+        others.append(chance.randint(0, 2 * accumulation))
+        run.global_samples = run.samples + sum(others)
+        run.weighted_samples = run.samples - run.extra_samples + int(0.6 * sum(others))
+
+    script.step = weighted_step
+    source = "    script.assign((0, 1000))" + WARM_UP
+    source = source.replace("HEADER", "enumerate(loader)").replace("200", str(length)).replace("range(3)", "range(8)")
+    source = source.replace("min(4, 1 + seen // 100)", f"min({accumulation}, 1 + seen // 20)")
+    source = source.replace("note((script.header.global_samples, seen, len(taken), wanted))", "pass")
+    counted.run(source.replace("taken.append(batch)", "note(i)"), samples=length, counter=("i",))
+    assert not counted.warnings
+    assert length - accumulation <= max(counted.noted) < length
