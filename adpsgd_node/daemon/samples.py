@@ -64,6 +64,8 @@ from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_samp
 
 GOSSIP_S = 1.0
 """Mean time between two rounds of gossip."""
+SEARCH_S = 0.2
+"""The same while the script waits for its first samples, as this node has not heard who assigns them."""
 CALL_TIMEOUT_S = 2.0
 FOUND_AFTER_S = 5.0
 """If no node assigns samples for this long, the first by name of the nodes that want samples becomes the assigner."""
@@ -523,12 +525,16 @@ class SampleSharing:
         while self._enabled:
             self._follow_members()
             # A peer's call has carried news both ways. Every second round still calls, so that all pairs meet.
-            skips, self._was_called = self._was_called and not skips, False
+            skips, self._was_called = self._was_called and not (skips or self._searches()), False
             if not skips and (peers := self._callable_peers()):
                 await self._call(self._rng.choice(peers).address, self._news())
             self._found_if_nobody_does()
             self.follow()
-            await asyncio.sleep(GOSSIP_S * self._rng.uniform(0.75, 1.25))
+            await asyncio.sleep((SEARCH_S if self._searches() else GOSSIP_S) * self._rng.uniform(0.75, 1.25))
+
+    def _searches(self) -> bool:
+        """Return whether the script wants samples, but this node knows of no assigner."""
+        return self._protocol is not None and not self._protocol.assignment.term
 
     def _found_if_nobody_does(self) -> None:
         """Become the assigner if there was none for `FOUND_AFTER_S`, and this is the first sharing node by name."""

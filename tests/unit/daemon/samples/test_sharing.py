@@ -289,3 +289,18 @@ async def test_daemons_carry_gifts_of_a_stream_and_find_the_same_batches(hidden:
     assert (a.peer_lane.read(), b.peer_lane.read()) == (b.own_lane.read(), a.own_lane.read())
     assert (a.same_batches, b.same_batches) == ("b", "a")
     await group.end()
+
+
+@pytest.mark.parametrize("founder_is_late", [False, True])
+@in_virtual_time
+async def test_a_new_node_does_not_wait_a_round_of_gossip_for_its_first_samples(founder_is_late: bool) -> None:
+    group = SampleGroup(SIZE)
+    a, b = await group.add("a", 0.02), await group.add("b", 0.02)
+    for node in (a, b):
+        node.training_task.cancel()
+    for node in (b, a) if founder_is_late else (a, b):
+        await asyncio.sleep(0.1)  # the first node calls the second before that one's script wants samples
+        node.run()
+    await asyncio.sleep(0.5)
+    assert min(len(a.trained), len(b.trained)) > 5 * BATCH
+    await group.end()
