@@ -6,7 +6,7 @@ import ast
 import inspect
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from adpsgd_node.core.loop.counter import first_value
@@ -71,6 +71,8 @@ class Limit(NamedTuple):
     number: int
     place: str
     """The line that tests the limit, for a message."""
+    lead: int
+    """The counter's value minus the script's steps. It stays the same only if the variable grows with each step."""
 
 
 def range_bounds(loop: Loop) -> list[ast.expr]:
@@ -92,10 +94,10 @@ def end_value(running: Running, way_out: Exit, variable: str, increment: int) ->
     return first_value(formula.function(formula.constants(running.variables)), value, increment)
 
 
-def limit_of_steps(steps: int) -> Limit | None:
-    """Return where the script ends its loop by its own counter of steps.
+def limits_of_steps(steps: int) -> Iterator[Limit]:
+    """Yield where the script may end its loop by its own counter of steps.
 
-    steps: the script's steps so far. A variable counts steps if its value differs from this number by at most 1.
+    steps: the script's steps so far. A variable may count steps if its value differs from this number by at most 1.
     """
     for frame in running_frames():
         # The counter of an inner loop begins again in each epoch, and limits the epoch, not the training.
@@ -108,8 +110,7 @@ def limit_of_steps(steps: int) -> Limit | None:
         for name, end, line in ends:
             counts_steps = type(count := frame.value(name)) is int and abs(count - steps) <= 1
             if counts_steps and name not in per_epoch and type(end) is int and end > steps + 1:
-                return Limit(end, frame.place_of(line))
-    return None
+                yield Limit(end, frame.place_of(line), count - steps)
 
 
 def rounds_of(loop: Loop, running: Running) -> int | None:

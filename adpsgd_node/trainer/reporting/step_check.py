@@ -26,7 +26,7 @@ from adpsgd_node.core.loop.passes import Batch, Pass, Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_epoch
-from adpsgd_node.source.loops import Limit, limit_of_steps
+from adpsgd_node.source.loops import Limit, limits_of_steps
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.reporting.skipped_epochs import SKIP_LINES, SkippedEpochs
@@ -66,6 +66,7 @@ class StepCheck:
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
         self._stray_steps = self._behind = 0
         self._has_read_epoch = self._has_read_limit = False
+        self._possible_limits: list[Limit] = []
         self._limit: Limit | None = None
         """Where the script limits its own count of steps; None if no limit was found, or once it has been checked."""
         self._topics: set[str] = set()
@@ -231,7 +232,10 @@ class StepCheck:
         if self.driver.asks_to_stop or self.driver.by_framework or this is None or this.no_op or steps.detached:
             return
         if not self._has_read_limit and this.counted >= COUNTER_STEPS * self._passes.step_batches:
-            self._has_read_limit, self._limit = True, limit_of_steps(steps.tried)
+            # A restarted script's epoch may equal its steps by chance, but not at two steps.
+            earlier, self._possible_limits = self._possible_limits, list(limits_of_steps(steps.tried))
+            self._limit = next((one for one in self._possible_limits if one in earlier), None)
+            self._has_read_limit = bool(earlier) or not self._possible_limits
         if (limit := self._limit) is None or self._nodes() < 2 or self.driver.knows_counter():
             return
         self._limit, samples = None, steps.samples_at(limit.number)

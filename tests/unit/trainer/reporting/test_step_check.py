@@ -318,6 +318,14 @@ def limit_by_break(script, loader):
                 return
 
 
+def resumed_at_epoch_3(script, loader):
+    for epoch in range(3, 100):
+        for batch in loader:
+            script.train([batch])
+        if epoch + 1 >= 6:
+            return
+
+
 def harmless(script, loader):
     total, done, other = 0, 0, DataLoader(range(SIZE), BATCH)
     for _ in range(2):
@@ -341,6 +349,7 @@ def harmless(script, loader):
         (epoch_of_an_engine, "takes len(loader) batches"),
         (limit_by_break, "--steps 30"),
         (harmless, None),
+        (resumed_at_epoch_3, None),
     ],
 )
 def test_habits_that_go_wrong_on_several_nodes_are_named_with_their_line(script, said, loop, words, others):
