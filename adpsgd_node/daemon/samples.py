@@ -65,7 +65,7 @@ from adpsgd_node.wire.samples import SampleNews, decode_sample_news, encode_samp
 GOSSIP_S = 1.0
 """Mean time between two rounds of gossip."""
 SEARCH_S = 0.2
-"""The same while the script waits for its first samples, as this node has not heard who assigns them."""
+"""Mean time between two rounds of gossip while the script waits for samples, and no assigner is known."""
 CALL_TIMEOUT_S = 2.0
 FOUND_AFTER_S = 5.0
 """If no node assigns samples for this long, the first by name of the nodes that want samples becomes the assigner."""
@@ -538,12 +538,7 @@ class SampleSharing:
 
     def _found_if_nobody_does(self) -> None:
         """Become the assigner if there was none for `FOUND_AFTER_S`, and this is the first sharing node by name."""
-        protocol = self._protocol
-        if (
-            protocol is None
-            or protocol.assignment.term
-            or asyncio.get_running_loop().time() - self._since < FOUND_AFTER_S
-        ):
+        if not self._searches() or asyncio.get_running_loop().time() - self._since < FOUND_AFTER_S:
             return
         if self._identity == min(self._live | {self._identity}):
             self._found()

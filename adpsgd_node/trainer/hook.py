@@ -188,7 +188,7 @@ class StepHooks:
         *,
         begin: Callable[[], bool] = lambda: False,
         before_other: Callable[[], None] = lambda: None,
-        skipped: Callable[[], None] = lambda: None,
+        after_other: Callable[[], None] = lambda: None,
         failed: Callable[[], None] = lambda: None,
         counted_index: int | None = None,
         check_optimizer: Callable[[torch.optim.Optimizer], None] | None = None,
@@ -200,7 +200,7 @@ class StepHooks:
         """Register the hooks, which stay until `remove`.
 
         before_other: called in place of `before` for a no-op step, and for a step that does not end its round.
-        skipped: called in place of `after` for a step that does not end its round, or that a `GradScaler` has skipped.
+        after_other: called in place of `after` for a step that does not end its round, or that a `GradScaler` skips.
         failed: called if a hook raises.
         counted_index: see `StepCounter`.
         check_optimizer: called before each step of any optimizer in this process, whether or not it is among
@@ -221,7 +221,7 @@ class StepHooks:
         self._outermost = 0
         """Index of the optimizer whose step the script has called last. Other optimizers may step inside it."""
         self._after = after
-        self._skipped = skipped
+        self._after_other = after_other
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._watch_closure = watch_closure
@@ -325,11 +325,11 @@ class StepHooks:
                 self._rates.restore()
             try:
                 if not (self._count_skipped or skipped.counts(optimizer)):
-                    self._skipped()
+                    self._after_other()
                 elif self._round is None or self._round.step(ordinal):
                     self._after()
                 elif ordinal == self._outermost:
-                    self._skipped()
+                    self._after_other()
             except BaseException:
                 self._failed()
                 raise

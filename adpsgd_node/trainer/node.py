@@ -555,7 +555,7 @@ class Node:
             step.complete,
             begin=step.begin,
             before_other=step.defer_sigterm,
-            skipped=self._exit_handlers.step_ended,
+            after_other=self._exit_handlers.step_ended,
             failed=self._step_failed,
             counted_index=training.counted_index,
             check_optimizer=self._guard.check,

@@ -38,7 +38,7 @@ def main(options: argparse.Namespace) -> None:
         for index, (batch, wanted) in enumerate(loader):
             (functional.cross_entropy(model(batch), wanted) / ACCUMULATION).backward()
             due = max(due + options.step_s, time.monotonic())
-            time.sleep(max(0.0, due - time.monotonic()))
+            time.sleep(max(0.0, due - time.monotonic()))  # simulated compute
             if (index + 1) % ACCUMULATION == 0:
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()

@@ -127,7 +127,7 @@ def main_loader():
     data = torch.utils.data.TensorDataset(torch.ones(100000, 8))
     return torch.utils.data.DataLoader(data, batch_size=4, num_workers=2, multiprocessing_context="fork")
 """
-    endless = 'say("evaluates"); [time.sleep(0.05) for _ in main_loader()]'
+    endless = 'say("evaluates"); [time.sleep(0.05) for _ in main_loader()]'  # outlasts the drain timeout
     node = start(nodes, ASKS.replace('say("draws the last plots")', endless), "--drain-timeout=15", prelude=prelude)
     await node.says("made step 3")
     node.signal(signal.SIGTERM)

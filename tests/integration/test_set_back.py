@@ -35,7 +35,7 @@ if "RANK" in os.environ:
     net = torch.nn.parallel.DistributedDataParallel(model)
 with adpsgd_node.join(model, optimizer, batch_size=16, dataset_size=len(data), staged=given["staged"]) as node:
     while not os.path.exists(f"{sys.argv[1]}/go"):
-        time.sleep(0.05)
+        time.sleep(0.05)  # until the test lets all scripts begin
     with open(os.devnull if rank else f"{sys.argv[1]}/{node.name}.jsonl", "a", buffering=1) as notes:
         while not node.should_stop:
             for rows in DataLoader(data, batch_size=16, sampler=node.sampler(data)):
@@ -46,7 +46,7 @@ with adpsgd_node.join(model, optimizer, batch_size=16, dataset_size=len(data), s
                 error = (model.weight - 1).square().sum().item()
                 print(json.dumps({"rows": rows.tolist(), "error": error, "pid": os.getpid()}), file=notes)
                 node.log(loss=loss.item() * (1e6 if (made := made + 1) == given.get("jump") else 1))
-                time.sleep(0.02)
+                time.sleep(0.02)  # simulated compute
 """
 
 

@@ -67,6 +67,7 @@ class StepCheck:
         self._stray_steps = self._behind = 0
         self._has_read_epoch = self._has_read_limit = False
         self._possible_limits: list[Limit] = []
+        """The limits that were found at the last step. A limit counts once two steps have shown it."""
         self._limit: Limit | None = None
         """Where the script limits its own count of steps; None if no limit was found, or once it has been checked."""
         self._topics: set[str] = set()

@@ -134,7 +134,7 @@ def test_a_step_that_the_gradient_scaler_leaves_out_does_not_count(fused: bool) 
         counted.append(parameter[0].item())
         open_steps.pop()
 
-    StepHooks([optimizer], lambda: open_steps.append(1), after, skipped=open_steps.pop)
+    StepHooks([optimizer], lambda: open_steps.append(1), after, after_other=open_steps.pop)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
     for factor in (1.0, float("inf"), 1.0):
         optimizer.zero_grad()

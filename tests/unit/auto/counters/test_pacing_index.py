@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 
 import pytest
@@ -35,6 +36,21 @@ WARM_UP = """
     """
 
 
+def train_with_gain(script, samples_of_others) -> None:
+    """Let each sample count 0.6. samples_of_others: returns the other nodes' samples, given those of this node."""
+    step = script.step
+
+    def weighted_step() -> None:
+        run = script.header
+        run.weight, run.rate_factor = 0.6, 1.2
+        step()
+        others = samples_of_others(run.samples)
+        run.global_samples = run.samples + others
+        run.weighted_samples = run.samples - run.extra_samples + int(0.6 * others)
+
+    script.step = weighted_step
+
+
 @pytest.mark.parametrize("header", ["enumerate(loader)", "Bar(enumerate(loader))"])
 def test_an_index_shows_the_runs_batch_while_the_accumulation_grows(counted: CountedScript, header: str) -> None:
     counted.run(WARM_UP.replace("HEADER", header), samples=200, counter=("i",))
@@ -47,17 +63,7 @@ def test_an_index_shows_the_runs_batch_while_the_accumulation_grows(counted: Cou
 
 @pytest.mark.parametrize("header", ["enumerate(loader)", "Bar(enumerate(loader))"])
 def test_an_index_stays_with_the_run_when_the_other_node_pauses(counted: CountedScript, header: str) -> None:
-    script, step = counted.script, counted.script.step
-
-    def weighted_step() -> None:
-        run = script.header
-        run.weight, run.rate_factor = 0.6, 1.2
-        step()
-        others = min(run.samples, 100)
-        run.global_samples = run.samples + others
-        run.weighted_samples = run.samples - run.extra_samples + int(0.6 * others)
-
-    script.step = weighted_step
+    train_with_gain(script := counted.script, lambda own: min(own, 100))
     source = WARM_UP.replace("HEADER", header).replace("global_samples", "weighted_samples")
     source = "    script.assign((0, 1000))" + source
     counted.run(source.replace("len(taken), wanted", "i, wanted"), samples=200, counter=("i",))
@@ -94,17 +100,9 @@ def test_a_counter_that_ends_the_loop_jumps_at_the_last_micro_batch(counted: Cou
 def test_an_index_ends_with_its_epoch_even_within_a_step(
     counted: CountedScript, accumulation: int, length: int
 ) -> None:
-    script, step, chance, others = counted.script, counted.script.step, random.Random(length), []
-
-    def weighted_step() -> None:
-        run = script.header
-        run.weight, run.rate_factor = 0.6, 1.2
-        step()
-        others.append(chance.randint(0, 2 * accumulation))
-        run.global_samples = run.samples + sum(others)
-        run.weighted_samples = run.samples - run.extra_samples + int(0.6 * sum(others))
-
-    script.step = weighted_step
+    chance = random.Random(length)
+    others = itertools.accumulate(chance.randint(0, 2 * accumulation) for _ in itertools.count())
+    train_with_gain(counted.script, lambda _: next(others))
     source = "    script.assign((0, 1000))" + WARM_UP
     source = source.replace("HEADER", "enumerate(loader)").replace("200", str(length)).replace("range(3)", "range(8)")
     source = source.replace("min(4, 1 + seen // 100)", f"min({accumulation}, 1 + seen // 20)")
