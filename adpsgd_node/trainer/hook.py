@@ -1,7 +1,8 @@
 """Run a node's work in hooks around `optimizer.step()`, so that any loop or framework that calls it can be used.
 
 The hooks also decide what counts as one step of the node. The steps of several optimizers form one *round*
-(`StepCounter`), and a step that a `GradScaler` has skipped does not count (`SkippedSteps`).
+(`StepCounter`), a step inside another step is part of that one (`RunningSteps`), and a step that a `GradScaler` has
+skipped does not count (`SkippedSteps`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import lacks
 from adpsgd_node.trainer.no_op_step import NoOpStep
+from adpsgd_node.trainer.running_steps import RunningSteps
 from adpsgd_node.trainer.skipped_steps import SkippedSteps
 
 MAX_STEPS_WITHOUT_OTHERS = 100
@@ -54,6 +56,17 @@ class StepCounter:
             return ordinal == self._counted_index
         waited = self._steps.get(ordinal, 0) >= MAX_STEPS_WITHOUT_OTHERS
         return waited or len({ordinal, *self._steps, *self._idle}) == self._size
+
+    def nest(self, inner: int, outer: int) -> bool:
+        """Note that optimizer `inner` steps inside the step of `outer`, which then counts for both.
+
+        Returns whether the step of `outer` ends the round, and was not known to.
+        """
+        was_known = self.completes(outer)
+        self._idle.add(inner)
+        if self._counted_index == inner:
+            self._counted_index = outer
+        return self.completes(outer) and not was_known
 
     def step(self, ordinal: int) -> bool:
         """Record a step of optimizer `ordinal`; return whether it ends the round."""
@@ -213,20 +226,22 @@ class StepHooks:
         sampler: gets an optimizer before its step, which may change the gradients. If the step has a closure, which
             computes the gradients, it gets the optimizer after the step.
         """
+        counted = None if counted_index is None else optimizers[counted_index]
+        optimizers = list(dict.fromkeys(optimizers))  # a script may name an optimizer, and Accelerate's wrapper of it
+        counted_index = None if counted is None else optimizers.index(counted)
         self._round = StepCounter(len(optimizers), counted_index) if len(optimizers) > 1 else None
         """None for a single optimizer, whose every step is a round."""
         self._pid, self._failed = os.getpid(), failed
         self._begin = begin
         self._before, self._before_other = before, before_other
-        self._outermost = 0
-        """Index of the optimizer whose step the script has called last. Other optimizers may step inside it."""
+        self._running = RunningSteps(optimizers)
         self._after = after
         self._after_other = after_other
         self._check_optimizer = check_optimizer
         self._count_skipped = count_skipped
         self._watch_closure = watch_closure
         self._sampler, self._samples_after = sampler, False
-        self._stepping = self._no_op = False
+        self._no_op = False
         self._rates = StepOptions()
         """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
@@ -251,7 +266,7 @@ class StepHooks:
 
     def _on_other_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         """Pass an optimizer to `check_optimizer`, unless it steps inside the step of one of the node's optimizers."""
-        if self._check_optimizer is not None and not self._stepping and os.getpid() == self._pid:
+        if self._check_optimizer is not None and os.getpid() == self._pid and not self._running.has_any():
             try:
                 self._check_optimizer(optimizer)
             except BaseException:
@@ -264,30 +279,34 @@ class StepHooks:
         def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
             if os.getpid() != self._pid:
                 return None
+            around = self._running.enter(ordinal)
+            if ordinal in around:  # `super().step()`, if torch has given the base class its hooks, too
+                return None
             try:
-                if self._check_optimizer is not None and not self._stepping:
+                if self._check_optimizer is not None and not around:
                     self._check_optimizer(optimizer)
-                if self._rates.are_set:
+                if self._rates.are_set and not around:
                     self._rates.restore_after_failure()
                 for candidate in CALLING:  # what steps an optimizer is no scheduler
                     candidate.drop()
                 if no_op.replaced:
                     no_op.restore()
-                if self._round is None or not self._round.under_way:
-                    self._no_op = self._begin()
-                if not self._stepping:
-                    self._outermost = ordinal
-                if self._no_op:
-                    self._before_other()
-                    no_op.begin()
-                elif self._round is None or self._round.completes(ordinal):
+                if self._round is not None and around:
+                    is_last = self._round.nest(ordinal, around[0])
+                else:
+                    if self._round is None or not self._round.under_way:
+                        self._no_op = self._begin()
+                    is_last = self._round is None or self._round.completes(ordinal)
+                if is_last and not self._no_op:
                     self._before()
                 else:
                     self._before_other()
+                if self._no_op:
+                    no_op.begin()
             except BaseException:
                 self._failed()
                 raise
-            self._stepping, changed = True, None
+            changed = None
             if self._no_op:
                 self._zero_rates(optimizer)
                 # A closure may read or set the rate.
@@ -313,22 +332,22 @@ class StepHooks:
         skipped = SkippedSteps()
 
         def on_post_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-            if not self._stepping and os.getpid() != self._pid:
+            if os.getpid() != self._pid or ordinal in (around := self._running.leave()):
                 return
-            self._stepping = False
             if scaler is not None:
                 scaler.end_step()
             if self._samples_after and self._sampler is not None:
                 self._samples_after = False
                 self._sampler.take(optimizer)
+            if around:
+                return
             if self._rates.are_set:
                 self._rates.restore()
             try:
-                if not (self._count_skipped or skipped.counts(optimizer)):
-                    self._after_other()
-                elif self._round is None or self._round.step(ordinal):
+                counts = self._count_skipped or skipped.counts(optimizer)
+                if counts and (self._round is None or self._round.step(ordinal)):
                     self._after()
-                elif ordinal == self._outermost:
+                else:
                     self._after_other()
             except BaseException:
                 self._failed()

@@ -27,7 +27,7 @@ class NoOpStep:
     """Makes single steps of one optimizer change nothing."""
 
     def __init__(self, optimizer: Optimizer, inner: Sequence[Optimizer] = ()) -> None:
-        """inner: the node's other optimizers that this one steps in its body. A round waits for their hooks."""
+        """inner: the node's other optimizers that this one steps in its body. Their hooks show that they are inside."""
         self._optimizer, self._inner = optimizer, inner
         self._kind: type = type(optimizer)
         self._stand_in = torch.compiler.disable(self._run_closure)  # type: ignore[no-untyped-call]

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -264,3 +265,26 @@ def test_sigterm_at_any_moment_of_a_round_keeps_the_optimizers(
     saved = [one["state"] for one in torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["optimizers"]]
     assert [int(entry["step"]) for one in saved for entry in one["state"].values()] == steps
     assert [one["param_groups"][0]["lr"] for one in saved] == [0.01, 0.01]
+
+
+@pytest.mark.parametrize("wrapped", [False, True], ids=["subclass", "wrapper"])
+def test_sigterm_waits_for_the_outer_one_of_two_nested_steps(daemon: FakeDaemon, tmp_path: Path, wrapped: bool) -> None:
+    class Counting(torch.optim.Adam):
+        def step(self, closure: Callable[[], None]) -> None:
+            inner.step(closure) if wrapped else super().step(closure)
+            self.param_groups[0]["ended"] = self.param_groups[0].get("ended", 0) + 1
+
+    model = nn.Linear(4, 3)
+    inner, outer = torch.optim.Adam(model.parameters()), Counting(model.parameters())
+
+    def train() -> None:
+        with join(model, [outer, inner] if wrapped else outer, batch_size=4) as node:
+            for _ in range(5):
+                model(torch.randn(4, 4)).square().mean().backward()
+                outer.step(lambda: signal.raise_signal(signal.SIGTERM) if node.step == 3 else None)
+
+    with pytest.raises(SystemExit, match="143"):
+        train()
+    saved = torch.load(tmp_path / STATE_FILE.format(1), weights_only=True)["optimizers"]
+    assert saved[0]["state"]["param_groups"][0]["ended"] == 4
+    assert {int(entry["step"]) for entry in saved[-1]["state"]["state"].values()} == {4}
