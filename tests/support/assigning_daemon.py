@@ -76,6 +76,11 @@ class Script:
         self._taken = []
         self.header.global_samples = self._before + int((1 + self.others) * self.header.samples)
 
+    def let_others_train(self, samples: int) -> None:
+        """Add samples that other nodes have trained while this one made no step."""
+        self._before += samples
+        self.header.global_samples += samples
+
     def train(self, batches: Iterable[Any], accumulation: int = 1) -> int:
         """Train on a pass; return its batches."""
         count = 0

@@ -12,11 +12,16 @@ from __future__ import annotations
 
 from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.core.loop.counter import Course, choose_jump
+from adpsgd_node.core.loop.passes import EpochShape
 from adpsgd_node.trainer.loop import Loop
 
 
 class PacingIndex:
-    """Jumps at the last micro-batch of a step. A step without a jump comes before, and shows which one is the last."""
+    """Jumps at the last micro-batch of a step. A step without a jump comes before, and shows which one is the last.
+
+    The index also jumps at the first batch of a pass if other nodes have trained on, as during a slow validation. One
+    short step does less harm than several steps with an outdated learning rate.
+    """
 
     def __init__(self, counter: Counter, loop: Loop) -> None:
         self.counter, self.site, self._loop = counter, counter.site, loop
@@ -28,29 +33,31 @@ class PacingIndex:
 
     def left_out(self) -> int:
         """Return how many values the index leaves out, which is about to take its next value."""
-        site = self.site
+        site, steps, passes = self.site, self._loop.steps, self._loop.passes
         if site.ticks == 1:
             self._whole, self._is_cut = 0 if self._is_cut else self._so_far, False
         self._so_far = site.ticks
         self._is_cut |= not site.counted
-        batches = 0
-        if not self._is_cut and site.ticks == self._whole:
-            batches = self._loop.decide(self._decide)
-            self._is_cut = batches > 0
+        this = passes.current if site.counted else passes.beginning
+        if this is None or (shape := this.shape) is None:
+            return 0
+        start, batches = this.epoch * shape.size, 0
+        if (not self._is_cut and site.ticks == self._whole) or not (site.counted or this.no_op):
+            batches = self._loop.decide(lambda: self._decide(start, shape))
+            self._is_cut |= batches > 0
         # The index cannot go back. If extra samples held the run behind it, the index would grow beyond its epoch.
-        steps, passes = self._loop.steps, self._loop.passes
-        if (shape := passes.shape) is not None and site.counted:  # a new pass is known only after its first batch
-            shown = min(shape.size, (site.counted + 1 + batches) * shape.batch)
-            steps.least = max(steps.least, passes.epoch * shape.size + shown)
-        if passes.current is not None:
-            passes.current.left_out += batches
+        steps.least = max(steps.least, start + min(shape.size, (site.counted + 1 + batches) * shape.batch))
+        this.left_out += batches
         return batches
 
-    def _decide(self) -> int:
-        run, passes, site = self._loop.run(), self._loop.passes, self.site
-        if (shape := passes.shape) is None:
+    def _decide(self, start: int, shape: EpochShape) -> int:
+        """Return the batches to leave out, on rank 0. start: the run's progress at the start of the pass's epoch."""
+        loop, site = self._loop, self.site
+        run = loop.run()
+        done = (run.progress - run.unearned - start) // shape.batch
+        if site.counted:
+            done += site.ticks - 1  # the run counts the earlier micro-batches of this step only at its end
+        elif done <= loop.passes.step_batches * loop.nodes():  # any step may lag so much, so it is not cut short
             return 0
-        # The run counts the earlier micro-batches of this step only at its end.
-        done = (run.progress - run.unearned - passes.epoch * shape.size) // shape.batch + site.ticks - 1
         course = Course(value=site.value or 0, increment=site.increment, per_step=1, waits=self.counter.waits())
         return choose_jump(min(done, shape.length - 1) - site.counted, [course]).steps

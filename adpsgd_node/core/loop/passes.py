@@ -419,6 +419,11 @@ class Passes:
         return self.first_epoch - 1 if self.current is None else self.current.epoch
 
     @property
+    def beginning(self) -> Pass | None:
+        """The candidate that the next backward pass would make the training pass; None if there is none."""
+        return next((candidate for candidate in reversed(self._candidates) if candidate.taken), None)
+
+    @property
     def epoch_samples(self) -> int:
         """Samples in an epoch; 0 if not known."""
         return self.shape.size if self.shape else self._named_size or next(filter(None, self.sizes), 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import itertools
 import random
 
 import pytest
@@ -70,6 +71,23 @@ def test_an_index_stays_with_the_run_when_the_other_node_pauses(counted: Counted
     assert max(index for _, _, index, _ in counted.noted) < 200
     assert max(seen - run - wanted for run, seen, _, wanted in counted.noted) <= 1
     assert script.header.extra_samples > 30
+
+
+@pytest.mark.parametrize("header", ["enumerate(loader)", "Bar(enumerate(loader))"])
+@pytest.mark.parametrize("meanwhile", [60, 190, 260])
+def test_an_index_begins_its_pass_at_the_runs_batch_after_a_slow_validation(
+    counted: CountedScript, header: str, meanwhile: int
+) -> None:
+    validation = f"""    if epoch == 0:
+            script.let_others_train({meanwhile})
+    """
+    source = WARM_UP.replace("HEADER", header).replace("len(taken), wanted", "i, script.header.samples")
+    counted.run(source + validation, samples=200, counter=("i",))
+    assert not counted.warnings
+    trained = [one for one, later in itertools.pairwise(counted.noted) if later[3] > one[3]]
+    assert max(abs(run - seen) for run, seen, _, _ in trained) <= 12
+    assert 580 < counted.noted[-1][1] < 600
+    assert max(index for _, _, index, _ in counted.noted) < 200
 
 
 def test_an_index_that_is_not_named_gets_the_advice(counted: CountedScript) -> None:
