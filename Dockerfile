@@ -56,6 +56,10 @@ RUN if [ -n "$WITH_COMPILER" ]; then \
       apt-get update && apt-get install --yes --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; \
     fi
 
+# The base image has no bytecode of the standard library. On a read-only root, the daemon, the script and each health
+# check would compile their part of it at every start.
+RUN python -m compileall -q -j0 -x '/(site-packages|tests?)/' "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+
 # A name for the number: torch and others ask the system who they run as. No program in the image makes another user of
 # who runs it.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /runs --shell /usr/sbin/nologin adpsgd \

@@ -36,9 +36,12 @@ torch = os.path.dirname(u.find_spec("torch").origin)
 environment = sys.prefix
 setuid = [os.path.join(folder, each) for folder, _, files in os.walk("/usr") for each in files
           if os.lstat(os.path.join(folder, each)).st_mode & 0o6000]
+import adpsgd_node.daemon.app, adpsgd_node.trainer
+uncompiled = [name for name, module in list(sys.modules.items())
+              if (cached := vars(module).get("__cached__")) and not os.path.exists(cached)]
 compilers = () if u.find_spec("triton") else ("gcc", "cc")  # a build of torch for GPUs may need them
 print(json.dumps({
-    "uid": os.getuid(),
+    "uid": os.getuid(), "uncompiled": uncompiled,
     "builders": [each for each in (*compilers, "make", "git", "protoc", "hadolint") if shutil.which(each)]
         + [each for each in ("grpc_tools", "pip", "pytest", "mypy") if u.find_spec(each)],
     "torch_bytes": size(torch), "environment_without_torch_bytes": size(environment, {torch}), "setuid": setuid,
@@ -110,6 +113,7 @@ def look(image: str) -> dict[str, Any]:
     found = json.loads(containers("run", "--rm", *LIMITS, "--entrypoint=python", image, "-c", INSIDE))
     check(f"it runs as {found['uid']}", str(found["uid"]) == USER)
     check(f"nothing in it builds or tests {found['builders'] or ''}", not found["builders"])
+    check(f"a start compiles no module {found['uncompiled'][:5] or ''}", not found["uncompiled"])
     result = {"image_bytes": about["Size"], **{key: found[key] for key in found if key.endswith("bytes")}}
     check(f"no program in it changes who runs it {found['setuid'] or ''}", not found["setuid"])
     return result
