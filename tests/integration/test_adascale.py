@@ -125,9 +125,15 @@ async def test_the_gain_grows_with_other_kinds_of_exchanges(nodes: Nodes, of_b: 
 @pytest.mark.slow
 async def test_a_node_of_version_0_3_ends_the_gain(nodes: Nodes) -> None:
     (script := nodes.folder / "train.py").write_text(SCRIPT)
-    options, words = ("--auto", f"--epochs={EPOCHS}"), [str(script), str(script)]
-    a = nodes.start("a", *options, "--emulate-step-ms=60", f"--output={nodes.folder}/a", script=words)
-    seeds, released = [(await a.training()).self_member.address], {"PYTHONPATH": str(released_program("2b954a5e"))}
-    b = nodes.start("b", *options, "--emulate-step-ms=25", script=words, seeds=seeds, environment=released)
+    options, gates = ("--auto", f"--epochs={EPOCHS}"), {name: nodes.folder / f"go-{name}" for name in "ab"}
+    words = {name: [str(script), str(gate)] for name, gate in gates.items()}
+    a = nodes.start("a", *options, "--emulate-step-ms=60", f"--output={nodes.folder}/a", script=words["a"])
+    seeds, released = [(await a.up()).self_member.address], {"PYTHONPATH": str(released_program("2b954a5e"))}
+    b = nodes.start("b", *options, "--emulate-step-ms=25", script=words["b"], seeds=seeds, environment=released)
+    # On a busy machine, loading b's script can take longer than a's whole training.
+    await b.until(lambda: "] ready" in b.text(), "its script", LOAD_LIMIT_S)
+    gates["a"].touch()
+    await a.training()
+    gates["b"].touch()
     assert (await finish_of(nodes, [a, b]))["extra"] == 0
     assert "b runs version 0.3.0 or earlier" in a.text()
