@@ -111,7 +111,7 @@ class _Poller:
         """Write to the socket once the process has ended. Closing it is not enough: forked children have copies."""
         with writing:
             while not self.stopped and not self.has_ended():
-                time.sleep(POLL_INTERVAL_S)
+                time.sleep(POLL_INTERVAL_S)  # poll: /proc does not report the end of a process
             with contextlib.suppress(OSError):  # the handle has been closed
                 writing.send(b"\0", socket.MSG_NOSIGNAL)
 

@@ -94,7 +94,7 @@ def run_together(commands: Sequence[NodeCommand]) -> int:
             for child in ended:
                 if not stopping():
                     child.restart_when_due()
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)  # poll: one loop watches signals, exits and the times of restarts
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

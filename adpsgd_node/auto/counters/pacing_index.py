@@ -38,6 +38,7 @@ class PacingIndex:
             self._whole, self._is_cut = 0 if self._is_cut else self._so_far, False
         self._so_far = site.ticks
         self._is_cut |= not site.counted
+        # A pass becomes the current one only with its first backward pass, which follows the index's first value.
         this = passes.current if site.counted else passes.beginning
         if this is None or (shape := this.shape) is None:
             return 0
@@ -57,7 +58,7 @@ class PacingIndex:
         done = (run.progress - run.unearned - start) // shape.batch
         if site.counted:
             done += site.ticks - 1  # the run counts the earlier micro-batches of this step only at its end
-        elif done <= loop.passes.step_batches * loop.nodes():  # any step may lag so much, so it is not cut short
+        elif done <= loop.passes.step_batches * loop.nodes():  # this lag is usual, and not worth a short step
             return 0
         course = Course(value=site.value or 0, increment=site.increment, per_step=1, waits=self.counter.waits())
         return choose_jump(min(done, shape.length - 1) - site.counted, [course]).steps

@@ -420,7 +420,7 @@ class Passes:
 
     @property
     def beginning(self) -> Pass | None:
-        """The candidate that the next backward pass would make the training pass; None if there is none."""
+        """The latest pass that has yielded a batch, but has had no backward pass yet; None if there is none."""
         return next((candidate for candidate in reversed(self._candidates) if candidate.taken), None)
 
     @property

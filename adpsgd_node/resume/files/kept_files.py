@@ -341,7 +341,7 @@ class KeptFiles:
             if not self._writes:
                 break
             self._writes.clear()
-            time.sleep(QUIET_S)
+            time.sleep(QUIET_S)  # a thread that still writes enters `_writes` again meanwhile
         self.open_files.flush()
 
     def _keep_unlisted(self, path: str, change: Change) -> None:
