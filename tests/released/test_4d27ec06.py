@@ -1,6 +1,6 @@
-"""A run of version 0.5.0 or 0.6.0 goes on from its files and beside its nodes, with counters and moving average.
+"""A run of version 0.5.0 to 0.7.0 goes on from its files and beside its nodes, with counters and moving average.
 
-`make_4d27ec06.py` and `make_2e446208.py` have stored such runs, with what each release trains when it goes on.
+The scripts `make_COMMIT.py` have stored such runs, with what each release trains when it goes on.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import torch
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
-from support import release_0_5, release_0_6
+from support import release_0_5, release_0_6, release_0_7
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
 from support.release_0_3 import steps_of
@@ -33,7 +33,7 @@ TOLERANCE = 1e-3
 """Of a run, by default: the relative distance below which two models count as equal."""
 
 
-@pytest.fixture(params=[release_0_5, release_0_6], ids=["0.5.0", "0.6.0"])
+@pytest.fixture(params=[release_0_5, release_0_6, release_0_7], ids=["0.5.0", "0.6.0", "0.7.0"])
 def release(request: pytest.FixtureRequest) -> ModuleType:
     return request.param
 

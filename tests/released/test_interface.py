@@ -115,6 +115,14 @@ def test_the_configuration_file_for_kubernetes_of_version_0_6_is_read() -> None:
     assert (config.trainer.auto, config.target.stay) == (True, True)
 
 
+@pytest.mark.slow
+async def test_the_unchanged_example_of_version_0_7_trains(nodes: Nodes) -> None:
+    node = nodes.start("a", "--auto", "--steps=50", script=[str(FOLDER / "written/94102814/regression.py")])
+    assert await end_of(node) == 0, node.text()
+    assert "held-out loss" in node.text()
+    assert node.model.exists()
+
+
 def run_alone(nodes: Nodes, script: Path) -> subprocess.CompletedProcess[str]:
     """Run a script with Python alone: `join` starts its daemon, which takes its options from the environment."""
     options = {"SAMPLES": "20000", "OUTPUT": str(nodes.folder / "out"), "LISTEN": "127.0.0.1:0", "HTTP": "127.0.0.1:0"}
