@@ -181,87 +181,109 @@ def join(
         scale_lr=scale_lr,
         adascale=adascale,
     )
-    if sharded := next((one for one in optimizers if hasattr(one, "consolidate_state_dict")), None):
-        warn(
-            f"checkpoints do not have the state of {type(sharded).__name__}, which the ranks divide, so it is lost at "
-            "each restart: use a plain optimizer, or fully_shard"
-        )
-    if staged is False and not inventory.is_plain:
-        raise ModelError("staged=False is only for float32 models on the CPU: remove staged=False from join(...)")
+    _warn_of_sharded_state(optimizers)
     if rank is None and inventory.is_sharded:  # the script has called fully_shard, but has only one process
         rank = Rank(0, 1, Path())
-    if staged is False and rank is not None:
-        raise ModelError("staged=False is only for scripts of one process: remove staged=False from join(...)")
-    # Ranks other than 0 do not connect to the daemon: they follow rank 0.
-    if rank is not None and rank.number:
+    use_staging = _needs_staging(staged, inventory, rank)
+    if rank is not None and rank.number > 0:  # only rank 0 connects to the daemon
         return _kept(follow(rank, inventory, training, user, _copy_engine))
+
     # Buffers are left out: under --auto, the first forward pass has changed them already.
     parameters = [entry.tensor for entry in inventory.exchanged if isinstance(entry.tensor, nn.Parameter)]
     fingerprint = Fingerprint(parameters, optimizers)
-    training, own = replace(training, fingerprint=fingerprint), fingerprint.at_join
-    ready = Ready(adopt_frozen=adopt_frozen, weights=own.weights[0], optimizer=own.optimizer[0])
-    use_staging = rank is not None or (not inventory.is_plain if staged is None else staged)
-    several = rank is not None and rank.count > 1
-    meeting = open_meeting(rank.meeting) if rank is not None and several else None
-    link, child = connect(options, launched=several or is_launched())
-    connection: DaemonConnection | None = None
-    replica: Replica | None = None
-    reader: TensorReader | None = None
-    lead: Lead | None = None
+    training = replace(training, fingerprint=fingerprint)
+    digests = fingerprint.at_join
+    ready = Ready(adopt_frozen=adopt_frozen, weights=digests.weights[0], optimizer=digests.optimizer[0])
+
+    attempt = _JoinAttempt(call, inventory, rank)
     try:
         with torch.inference_mode(False):  # each step writes to the tensors made here, even outside that mode
-            connection = attach(
-                link, child, inventory, training, staged=use_staging, ranks=1 if rank is None else rank.count
-            )
-            training = replace(training, scale_lr=scale_lr or connection.attached.scale_lr)
-            make_engine = partial(_copy_engine, on_wait=WaitCounter(connection.model_buffer.header).add)
-            replica = _replica(inventory, connection, make_engine)
-            if rank is not None:
-                assert isinstance(replica, StagedReplica), "as several ranks copy their model"
-                lead = Lead(rank, connection, replica)
-            listener = listener_of(connection.attached)
-            reader = _reader(inventory, make_engine)
-            frozen_rows = FrozenRows(inventory, connection.attached.state_folder)
-            if lead is not None and meeting is not None:
-                lead.gather(meeting, inventory)
-            frozen = FrozenSaver(inventory, connection.attached.state_folder, reader, frozen_rows.whole())
-            frozen.load_files(connection.attached.frozen)
-            go = _wait_to_start(connection, replica, listener, frozen, ready)
-            frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
-            world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
-            restored = _resume(go, world, training, user, frozen).with_origin(go)
-            # Reset copies of the weights, such as an EMA, to the model, unless they were restored together with it.
-            # With allreduce, a restored state belongs to the run's model, even if that model came from a donor.
-            if (go.donor and world is None) or (go.adopted and not restored.rates):
-                training.copies.took_model()
-            frozen.raise_batch_counters(connection.model_buffer.header.global_steps)
-            frozen.start()
-            if lead is None:
-                node = Node(connection, replica, training, frozen, reader, world, user, restored)
-                call.remember(node, training.model, child)
-                return _kept(node)
-            lead.start(go, inventory.model)
-            frozen_rows.take_back(remove=True)
-            return _kept(LeadingNode(connection, replica, training, frozen, reader, None, user, restored, lead))
+            return _kept(attempt.make_node(training, user, ready, staged=use_staging))
     except BaseException as error:
-        if isinstance(error, SchemaMismatchError) and is_unchanged():  # --auto may join again, with other tensors
-            link.keep()
-            if rank is not None and meeting is not None:
-                pass_on(error, meeting, rank, lead)
-        if meeting is not None:
-            meeting.close()
-        _release(link, connection, replica, reader)
-        if child is not None:
-            child.stop()
-            if isinstance(error, NothingLeftError) and not hasattr(sys, "ps1"):
-                print(error, file=sys.stderr)  # not a failure: an earlier run of this script has finished the training
-                raise SystemExit(0) from None
-            if isinstance(error, DaemonLostError) and child.refused_its_options:
-                raise ConfigError(
-                    "one of the options given to join() is wrong: the line above that begins with `adpsgd-node:` says "
-                    "why"
-                ) from None
+        attempt.give_up(error)
         raise
+
+
+class _JoinAttempt:
+    """Takes rank 0 from its first contact with the daemon to a node, and holds what a failure must release."""
+
+    def __init__(self, call: JoinCall, inventory: Inventory, rank: Rank | None) -> None:
+        """Connect to the daemon that has started the script, or start one."""
+        self._call = call
+        self._inventory = inventory
+        self._rank = rank
+        self._rank_count = 1 if rank is None else rank.count
+        self._meeting = open_meeting(rank.meeting) if rank is not None and rank.count > 1 else None
+        """The socket to which the other ranks connect."""
+        self._link, self._own_daemon = connect(call.options, launched=self._rank_count > 1 or is_launched())
+        self._connection: DaemonConnection | None = None
+        self._replica: Replica | None = None
+        self._reader: TensorReader | None = None
+        self._lead: Lead | None = None
+
+    def make_node(self, training: Training, user: UserState, ready: Ready, *, staged: bool) -> Node:
+        """Return the node, once the model and the optimizers have the values with which the run goes on."""
+        inventory = self._inventory
+
+        # Share the model with the daemon.
+        connection = attach(self._link, self._own_daemon, inventory, training, staged=staged, ranks=self._rank_count)
+        self._connection = connection
+        attached = connection.attached
+        header = connection.model_buffer.header
+        training = replace(training, scale_lr=training.scale_lr or attached.scale_lr)
+        make_engine = partial(_copy_engine, on_wait=WaitCounter(header).add)
+        replica = self._replica = _replica(inventory, connection, make_engine)
+        if self._rank is not None:
+            assert isinstance(replica, StagedReplica), "as several ranks copy their model"
+            self._lead = Lead(self._rank, connection, replica)
+        listener = listener_of(attached)
+        reader = self._reader = _reader(inventory, make_engine)
+
+        # Collect the tensors that nodes compare instead of exchanging. Other ranks may hold parts of them.
+        frozen_rows = FrozenRows(inventory, attached.state_folder)
+        if self._lead is not None and self._meeting is not None:
+            self._lead.gather(self._meeting, inventory)
+        frozen = FrozenSaver(inventory, attached.state_folder, reader, frozen_rows.whole())
+        frozen.load_files(attached.frozen)
+
+        # Take the model and the state that the daemon chooses.
+        go = _wait_to_start(connection, replica, listener, frozen, ready)
+        frozen.load_files([go.frozen] if go.frozen else [], asked_for=True)
+        world = None if listener is None else _connect_world(connection, training, inventory.device, go, listener)
+        restored = _resume(go, world, training, user, frozen).with_origin(go)
+        if _copies_are_stale(go, restored, is_allreduce=world is not None):
+            training.copies.took_model()
+        frozen.raise_batch_counters(header.global_steps)
+        frozen.start()
+
+        if self._lead is None:
+            node = Node(connection, replica, training, frozen, reader, world, user, restored)
+            self._call.remember(node, training.model, self._own_daemon)
+            return node
+        self._lead.start(go, inventory.model)
+        frozen_rows.take_back(remove=True)
+        return LeadingNode(connection, replica, training, frozen, reader, None, user, restored, self._lead)
+
+    def give_up(self, error: BaseException) -> None:
+        """Release everything, so that `join` can be called again. May raise what explains `error` better."""
+        if isinstance(error, SchemaMismatchError) and is_unchanged():  # --auto may join again, with other tensors
+            self._link.keep()
+            if self._rank is not None and self._meeting is not None:
+                pass_on(error, self._meeting, self._rank, self._lead)
+        if self._meeting is not None:
+            self._meeting.close()
+        _release(self._link, self._connection, self._replica, self._reader)
+        if self._own_daemon is None:
+            return
+        self._own_daemon.stop()
+        is_interactive = hasattr(sys, "ps1")
+        if isinstance(error, NothingLeftError) and not is_interactive:
+            print(error, file=sys.stderr)  # not a failure: an earlier run of this script has finished the training
+            raise SystemExit(0) from None
+        if isinstance(error, DaemonLostError) and self._own_daemon.refused_its_options:
+            raise ConfigError(
+                "one of the options given to join() is wrong: the line above that begins with `adpsgd-node:` says why"
+            ) from None
 
 
 def has_joined() -> bool:
@@ -278,6 +300,34 @@ def epoch_is_skipped() -> bool:
     it.
     """
     return any(loop_of(node).skipping for node in _nodes)
+
+
+def _warn_of_sharded_state(optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    """Warn of an optimizer such as `ZeroRedundancyOptimizer`."""
+    if sharded := next((optimizer for optimizer in optimizers if hasattr(optimizer, "consolidate_state_dict")), None):
+        warn(
+            f"checkpoints do not have the state of {type(sharded).__name__}, which the ranks divide, so it is lost at "
+            "each restart: use a plain optimizer, or fully_shard"
+        )
+
+
+def _needs_staging(staged: bool | None, inventory: Inventory, rank: Rank | None) -> bool:
+    """Return whether the model is copied to the model buffer. Raises `ModelError` if `staged=False` is impossible."""
+    if staged is False and not inventory.is_plain:
+        raise ModelError("staged=False is only for float32 models on the CPU: remove staged=False from join(...)")
+    if staged is False and rank is not None:
+        raise ModelError("staged=False is only for scripts of one process: remove staged=False from join(...)")
+    if rank is not None:
+        return True
+    return not inventory.is_plain if staged is None else staged
+
+
+def _copies_are_stale(go: Go, restored: Restored, *, is_allreduce: bool) -> bool:
+    """Return whether copies of the weights, such as a moving average, are of another model than the one loaded."""
+    # With allreduce, a restored state belongs to the run's model, even if that model came from a donor.
+    if go.donor and not is_allreduce:
+        return True
+    return go.adopted and not restored.rates
 
 
 def _schedulers(given: object) -> list[object]:

@@ -124,56 +124,113 @@ def _length(items: Any) -> int | None:
 
 def iterate(site: Site, iterable: Any, numbering: Numbering) -> Iterator[Any]:
     """Yield the items of `iterable`, with the numbers that `site` chooses."""
-    site.restart()
-    site.length, site.reads_data = numbering.length, numbering.reads_data or site.has_batch is not None
-    items, slot = iter(iterable), numbering.slot
-    ahead = 0  # values that were left out, but not consumed; negative if values were repeated
-    value: Any = None
-    schedules: list[_Schedule] = []
+    return _Lap(site, numbering).over(iterable)
 
-    def beyond_range() -> Iterator[Any]:
-        """Go on with the data of a `zip` whose range has ended early, as the counter has repeated values."""
-        if ahead < 0 and type(numbering.source) is zip and slot is not None and site.counted < (site.length or 0):
-            parts = list(_parts(numbering.source))
-            parts[slot] = itertools.count(value + site.increment, site.increment)
-            for at in (one.path[0] for one in schedules if len(one.path) == 1):
-                parts[at] = itertools.chain(parts[at], itertools.repeat(None))  # the numbers that are due were kept
-            for further in zip(*parts, strict=False):
-                yield further
-                if site.counted >= (site.length or 0):
-                    return
 
-    for rounds, item in enumerate(itertools.chain(items, beyond_range()), 1):
-        if value is None and numbering.reads_data:
-            schedules = [one for one in _schedules(numbering.source, item) if one.path != (slot,)]
-        if value is None:
-            site.has_schedules = bool(schedules) or (slot is not None and not numbering.reads_data)
-        for schedule in schedules:
-            schedule.note(item)
-        value = item if slot is None else item[slot] if type(item) is tuple else None
-        if site.retired or type(value) is not int:
-            yield item
-            yield from items
-            return
-        while True:
-            is_cut = site.length != numbering.length and not numbering.reads_data  # by `EpochLoop.end_round`
-            if (ahead or is_cut) and site.length is not None and site.counted >= site.length:
-                return
-            left_out = site.count(value + ahead * site.increment)
-            if numbering.reads_data or not 0 <= left_out <= MAX_REPEATS or ahead < 0:
-                ahead += left_out
-            elif left_out:
-                item = next(itertools.islice(items, left_out - 1, None))
-            for schedule in schedules:
-                item = schedule.at(site.counted - 1, item)
-            if not ahead:
-                yield item
+class _Lap:
+    """One run of a `for` loop whose variable may jump.
+
+    A jump forward in `range(n)` consumes the values in between, so that a progress bar shows it. A jump in
+    `enumerate(loader)` must not consume batches, and no iterator can go back. These jumps only change `_offset`.
+    """
+
+    __slots__ = ("_number", "_numbering", "_offset", "_schedules", "_site")
+
+    def __init__(self, site: Site, numbering: Numbering) -> None:
+        self._site = site
+        self._numbering = numbering
+        self._number: Any = None
+        """The number in the iterable's latest item."""
+        self._offset = 0
+        """Values that were left out, but not consumed; negative if values were repeated."""
+        self._schedules: list[_Schedule] = []
+
+    def over(self, iterable: Any) -> Iterator[Any]:
+        """Yield the loop's items. This runs at each step, so a round without a jump calls no helper."""
+        site = self._site
+        slot = self._numbering.slot
+        reads_data = self._numbering.reads_data
+        whole_length = self._numbering.length
+        site.restart()
+        site.length = whole_length
+        site.reads_data = reads_data or site.has_batch is not None
+        items = iter(iterable)
+
+        for rounds, item in enumerate(itertools.chain(items, self._beyond_range()), 1):
+            if rounds == 1:
+                self._find_schedules(item)
+            for schedule in self._schedules:
+                schedule.note(item)
+            if slot is None:
+                self._number = item
             else:
-                yield site.value if slot is None else (*item[:slot], site.value, *item[slot + 1 :])
-            if ahead >= 0 or numbering.reads_data:
-                if ahead and site.length is not None and site.counted >= site.length and schedules:
-                    return  # a strict `zip` would complain that its schedule has ended before its range
-                break
-            ahead += 1  # the item is still to come, so the next one is not taken yet
-        if site.has_batch is not None and not site.has_batch(rounds):
+                self._number = item[slot] if type(item) is tuple else None
+            if site.retired or type(self._number) is not int:
+                # The loop counts no steps, so it gets the rest of its items as they are.
+                yield item
+                yield from items
+                return
+
+            while True:  # once, unless the counter has jumped back in a range
+                was_shortened = site.length != whole_length and not reads_data  # by `EpochLoop.end_round`
+                if (self._offset or was_shortened) and self._has_had_all_values():
+                    return
+                if left_out := site.count(self._number + self._offset * site.increment):
+                    item = self._jump(left_out, item, items)
+                for schedule in self._schedules:
+                    item = schedule.at(site.counted - 1, item)
+                yield self._renumbered(item) if self._offset else item
+                item_is_still_due = self._offset < 0 and not reads_data
+                if not item_is_still_due:
+                    break
+                self._offset += 1
+
+            if self._offset and self._schedules and self._has_had_all_values():
+                return  # a strict `zip` would complain that its schedule has ended before its range
+            if site.has_batch is not None and not site.has_batch(rounds):
+                return  # `for i in range(len(loader))` ends with this node's part of the epoch
+
+    def _find_schedules(self, first_item: Any) -> None:
+        """Find the further numbers in the loop's items, which must jump with the counter."""
+        numbering = self._numbering
+        if numbering.reads_data:  # as `zip(range(n), loader, rates)`
+            found = _schedules(numbering.source, first_item)
+            self._schedules = [schedule for schedule in found if schedule.path != (numbering.slot,)]
+            self._site.has_schedules = bool(self._schedules)
+        else:  # in `enumerate(rates)`, a jump consumes the rates, too
+            self._site.has_schedules = numbering.slot is not None
+
+    def _has_had_all_values(self) -> bool:
+        return self._site.length is not None and self._site.counted >= self._site.length
+
+    def _jump(self, left_out: int, item: Any, items: Iterator[Any]) -> Any:
+        """Leave out so many values, or repeat them if the number is negative. Return the item that is then due."""
+        can_consume = not self._numbering.reads_data and self._offset >= 0 and 0 < left_out <= MAX_REPEATS
+        if can_consume:
+            return next(itertools.islice(items, left_out - 1, None))
+        self._offset += left_out
+        return item
+
+    def _renumbered(self, item: Any) -> Any:
+        """Return an item with the counter's value in place of its own number."""
+        slot = self._numbering.slot
+        if slot is None:
+            return self._site.value
+        return (*item[:slot], self._site.value, *item[slot + 1 :])
+
+    def _beyond_range(self) -> Iterator[Any]:
+        """Go on with the data of a `zip` whose range has ended early, as the counter has repeated values."""
+        site = self._site
+        numbering = self._numbering
+        if type(numbering.source) is not zip or numbering.slot is None:
             return
+        if self._offset >= 0 or site.length is None or self._has_had_all_values():
+            return
+        parts = list(_parts(numbering.source))
+        parts[numbering.slot] = itertools.count(self._number + site.increment, site.increment)
+        for at in (schedule.path[0] for schedule in self._schedules if len(schedule.path) == 1):
+            parts[at] = itertools.chain(parts[at], itertools.repeat(None))  # the numbers that are due were kept
+        for item in zip(*parts, strict=False):
+            yield item
+            if site.length is None or self._has_had_all_values():
+                return
