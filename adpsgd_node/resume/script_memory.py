@@ -1,24 +1,23 @@
 """Keep a script's files and the data of its loop through a restart.
 
 While the script trains, a *snapshot* of its data follows each epoch, each change of its files and each checkpoint. A
-restarted script then goes through these stages:
+restarted script then goes through each `Phase`, and never back:
 
-1. It *repeats* its loop up to the point of the snapshot. Its files are protected, and it cannot stop early. After a
-   kill, this includes the epochs that it trains a second time, as its files are newer than the node's checkpoint.
-2. At that point it gets its files and its data back. A score whose model is gone stays as the repetition has left it.
-3. It skips what other nodes have trained meanwhile, which uses up no patience of its early stopping. The files that do
-   not match its data stay protected.
-4. It trains, and all its files are its own.
+    REPEATING --(at the snapshot's point)--> SKIPPING --(at a step that trains)--> TRAINING
+
+At the first arrow it gets its files and its data back. A score whose model is gone stays as the repetition has left it.
+Without a snapshot, a script begins in the second phase. In any phase, it may leave its loop, and its node may finish.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import enum
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -51,6 +50,27 @@ MAX_WARNINGS = 20
 """Most warnings about single files. A last one says where to find the others."""
 
 EDITED = "the experiment was edited"
+
+
+class Phase(enum.Enum):
+    """How far a script has caught up with what it had done before its restart."""
+
+    REPEATING = enum.auto()
+    """It repeats its loop up to the point of the snapshot. Its files are protected, and it cannot stop early. After a
+    kill, this includes the epochs that it trains a second time, as its files are newer than the node's checkpoint."""
+    SKIPPING = enum.auto()
+    """It skips what other nodes have trained meanwhile. The files that do not match its data stay protected."""
+    TRAINING = enum.auto()
+    """All its files are its own, and snapshots are taken."""
+
+
+class _LastStep(enum.Enum):
+    """The script's latest step. This is no `Phase`: a node that falls behind the run skips steps in each of them."""
+
+    NONE = enum.auto()
+    SKIPPED = enum.auto()
+    """The run had trained that part, or had ended. Such a step uses up no patience of the script's early stopping."""
+    MADE = enum.auto()
 
 
 class Point(NamedTuple):
@@ -99,15 +119,22 @@ class ScriptMemory:
         """Whether `remember` is to be called."""
         self.request = host.header.save_state
         """The daemon's last request for a checkpoint that `remember` has seen."""
-        self._host, self._thread, self._began_s = host, (os.getpid(), threading.get_ident()), time.monotonic()
+        self._host = host
+        self._thread = os.getpid(), threading.get_ident()
+        self._began_s = time.monotonic()
         self._variables: LoopVariables | None = None
         self._of_trainer: Callable[[], list[Value]] | None = None
         self._patience: dict[Variable, Any] = {}
-        self._last, self._snapshots, self._spent_s, self._is_urgent = Snapshot(), 0, 0.0, False
-        self._is_catching_up = True
-        """Whether the script has yet to reach the fourth stage."""
-        self._is_outside = self._has_finished = self._has_stepped = self._skips = False
-        """`_is_outside`: whether the script has left its loop since its last step."""
+        self._last = Snapshot()
+        """The snapshot that was last taken or restored."""
+        self._snapshots = 0
+        self._spent_s = 0.0
+        self._is_urgent = False
+        """Whether `URGENT_BUDGET` holds for the next snapshot."""
+        self._last_step = _LastStep.NONE
+        self._is_outside = False
+        """Whether the script has left its loop since its last step."""
+        self._has_finished = False
         self._has_left_epochs = False
         self._unsure: Snapshot | None = None
         """The restored snapshot, if a file of a score is newer than that score."""
@@ -115,8 +142,10 @@ class ScriptMemory:
         self._warned: set[str] = set()
         self._undo = contextlib.ExitStack()
         self._files = self._watch_files(host.folder) if host.folder else None
-        self._awaited = self._read(host.folder) if host.folder else None
-        """The snapshot that the script has yet to reach."""
+        stored = self._read(host.folder) if host.folder else None
+        self._stored = stored or Snapshot()
+        """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
+        self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
 
     def _watch_files(self, folder: Path) -> KeptFiles:
         self._undo.enter_context(patch(os, torch.serialization, safetensors.torch))
@@ -151,7 +180,7 @@ class ScriptMemory:
             return
         always |= host.header.save_state > self.request
         self.request, self.is_due = host.header.save_state, False
-        if files is None or not host.leads or self._is_catching_up or (self._has_finished and not self._of_trainer):
+        if files is None or not host.leads or self.is_catching_up or (self._has_finished and not self._of_trainer):
             return
         free_s, share = URGENT_BUDGET if self._is_urgent else BUDGET
         if not always and self._spent_s > free_s + share * (began_s - self._began_s):
@@ -202,21 +231,24 @@ class ScriptMemory:
         trains: whether the step changes the model. skips: whether the run has trained this part, or has ended.
         """
         files, point = self._files, self._host.point()
-        if self._thread[0] != os.getpid() or (self._has_finished and not self._is_catching_up):
+        if self._thread[0] != os.getpid() or (self._has_finished and self._phase is Phase.TRAINING):
             return
         self._thread = os.getpid(), threading.get_ident()
         if self._variables is not None and self._patience and self._sees_variables():
             self._variables.give_patience_back(self._patience)
         if not point.by_framework and (files is not None or skips):
-            self._read_loop(point, again=trains and not (self._is_catching_up or self._skips))
-        if files is not None and self._is_catching_up:
+            was_training = self._phase is Phase.TRAINING and self._last_step is not _LastStep.SKIPPED
+            self._read_loop(point, again=trains and was_training)
+        if files is not None and self.is_catching_up:
             self._restore_if_due(files, point, trains=trains, skips=skips)
-        self._is_catching_up &= files is not None
+        if files is None:  # nothing is stored, so there is nothing to catch up with
+            self._phase = Phase.TRAINING
         self._patience = self._variables.patience() if self._variables and skips else {}
-        self._is_outside, self._has_stepped, self._skips = False, True, skips
-        if trains and not self._is_catching_up:
+        self._is_outside = False
+        self._last_step = _LastStep.SKIPPED if skips else _LastStep.MADE
+        if trains and self._phase is Phase.TRAINING:
             self.remember()
-        self.is_watching = self._is_catching_up or skips
+        self.is_watching = self.is_catching_up or skips
 
     def _read_loop(self, point: Point, *, again: bool) -> None:
         known = self._variables
@@ -238,29 +270,31 @@ class ScriptMemory:
                 self._report_problems()
 
     def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
-        snapshot, recent = self._awaited, self._note_replayed_files(files)
+        recent = self._note_replayed_files(files)
         if skips and point.epoch != self._last.epoch:
             files.lacks_entry = None  # other nodes have trained on, so the model was not that of the snapshot's epoch
-        if snapshot is not None and snapshot.edits != self._host.edits and trains and not point.progress:
-            files.accept()  # nothing is left of the earlier experiment's training
-            self._last.values, self._awaited = snapshot.values, None
-        elif snapshot is not None and self._has_reached(snapshot, point, trains=trains):
-            self._restore(files, snapshot, point)
-        if trains and self._awaited is None:
+        if self._phase is Phase.REPEATING:
+            if self._is_edited and trains and not point.progress:
+                files.accept()  # nothing is left of the earlier experiment's training
+                self._last.values = self._stored.values
+                self._phase = Phase.SKIPPING
+            elif self._has_reached(self._stored, point, trains=trains):
+                self._restore(files, point)
+        if trains and self._phase is Phase.SKIPPING:
             self._end_catching_up(files)
         elif trains or self._is_outside:
             files.put_back()
         else:
             files.put_models_back(recent)
-        files.allows_removal = self._awaited is None and 0 <= self._last.epoch < point.epoch
+        files.allows_removal = self._phase is not Phase.REPEATING and 0 <= self._last.epoch < point.epoch
         files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
 
     def _repeats_own_epochs(self, files: KeptFiles) -> bool:
-        """Return whether the script is in the first stage. Without a record, any skipped epoch may be its own."""
-        if (snapshot := self._awaited) is not None:
+        """Return whether the script repeats its epochs. Without a record, any skipped epoch may be its own."""
+        if self._phase is Phase.REPEATING:
             # Nothing shows when the script passes a snapshot without a position, so a new file may be its final result.
-            return snapshot.epoch >= 0 or snapshot.step > 0
+            return self._stored.epoch >= 0 or self._stored.step > 0
         return files.record.began_late and not self._last.writer
 
     def _note_replayed_files(self, files: KeptFiles) -> set[str]:
@@ -272,7 +306,7 @@ class ScriptMemory:
         return recent
 
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
-        if trains and (point.has_resumed or not snapshot.values or snapshot.edits != self._host.edits):
+        if trains and (point.has_resumed or not snapshot.values or self._is_edited):
             return True
         if snapshot.step and point.step:
             return point.step >= snapshot.step
@@ -283,13 +317,18 @@ class ScriptMemory:
     @property
     def is_catching_up(self) -> bool:
         """Whether the script has yet to get past what it had done before its restart."""
-        return self._is_catching_up
+        return self._phase is not Phase.TRAINING
+
+    @property
+    def _is_edited(self) -> bool:
+        """Whether the experiment was edited since the stored snapshot."""
+        return self._stored.edits != self._host.edits
 
     def why_replay(self) -> str:
         """Return why the script must measure its best score again, by replaying its epochs; empty if it need not."""
-        snapshot, files = self._awaited, self._files
-        if snapshot is None or files is None:
+        if (files := self._files) is None or self._phase is not Phase.REPEATING:
             return ""
+        snapshot = self._stored
         if why := self._why_no_best(files, snapshot):
             return f"its best score cannot be restored ({why})"
         # A folder that is named after the start may come from a library, so that only the next save would show it.
@@ -300,80 +339,86 @@ class ScriptMemory:
 
     def leave_epoch(self) -> None:
         """Note that the script leaves a trained epoch. The code before its next pass still runs, and may write."""
-        is_first, self._has_left_epochs = not self._has_left_epochs, True
-        self._has_stepped, self._patience = True, {}
-        if self._files is not None and self._is_catching_up:
+        is_first = not self._has_left_epochs
+        self._has_left_epochs = True
+        self._patience = {}
+        if self._files is not None and self.is_catching_up:
             if is_first:  # that code may read a file that the script has begun again before its loop
                 self._files.put_back()
             # Restored any later, such a snapshot would replace the newer data from the record of this epoch.
-            if (snapshot := self._awaited) is not None and 0 <= snapshot.epoch <= (point := self._host.point()).epoch:
+            if self._phase is Phase.REPEATING and 0 <= self._stored.epoch <= (point := self._host.point()).epoch:
                 self._read_loop(point, again=False)
-                self._restore(self._files, snapshot, point)
+                self._restore(self._files, point)
                 self._files.lacks_entry = None
             self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def counter_moved(self) -> None:
         """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
-        snapshot, point = self._awaited, self._host.point()
-        if self._files is not None and snapshot is not None and 0 < snapshot.step < point.step:
-            self._restore(self._files, snapshot, point)
+        point = self._host.point()
+        if self._files is not None and self._phase is Phase.REPEATING and 0 < self._stored.step < point.step:
+            self._restore(self._files, point)
 
     def before_training_pass(self, epoch: int) -> None:
         """Put files and data back before the first batch that trains, as the script uses them before its step."""
-        files, snapshot = self._files, self._awaited
-        if files is None or not self._has_stepped:
+        is_first_pass = self._last_step is _LastStep.NONE and not self._has_left_epochs
+        if (files := self._files) is None or is_first_pass:
             return
         files.put_back()
         can_restore = self._variables is not None and self._sees_variables()
-        if can_restore and snapshot is not None and not snapshot.step and snapshot.epoch == epoch:
-            self._restore(files, snapshot, self._host.point()._replace(epoch=epoch))
+        if can_restore and self._phase is Phase.REPEATING and not self._stored.step and self._stored.epoch == epoch:
+            self._restore(files, self._host.point()._replace(epoch=epoch))
 
     def forbids_exit(self, file: str, line: int) -> bool:
         """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""
         if self._variables is None or self._host.is_leaving():
             return False
-        data, snapshot = self._variables.data, self._awaited
-        if snapshot is not None and snapshot.edits == self._host.edits and not _lost_best(snapshot):
+        data = self._variables.data
+        if self._phase is Phase.REPEATING and not self._is_edited and not _lost_best(self._stored):
             return (file, line) in data.early_exits
-        return self._skips and not self._has_finished and (file, line) in data.counted_exits
+        return self._last_step is _LastStep.SKIPPED and not self._has_finished and (file, line) in data.counted_exits
 
-    def _restore(self, files: KeptFiles, snapshot: Snapshot, point: Point) -> None:
-        """Give the script its files and its data back."""
+    def _restore(self, files: KeptFiles, point: Point) -> None:
+        """End `Phase.REPEATING`: give the script its files and its data back."""
         self._note_replayed_files(files)
-        variables, self._awaited, self._last, self._patience = self._variables, None, snapshot, {}
+        self._phase = Phase.SKIPPING
+        snapshot = self._last = self._stored
+        self._patience = {}
         files.put_back()
-        if variables is None:
+        if (variables := self._variables) is None:
             files.end_replay(protect=files.protected)
             return
+
+        # The script may have written files between its last snapshot and its stop.
         written = [path for path in files.record.in_training if path in files.protected]
         newer = best_files.changed_since(snapshot, written, files.journal.at_start)
         best_files.renew_stamps(snapshot, except_for={*newer, *files.created})
-        best, why = best_files.paths_of(snapshot), self._why_no_best(files, snapshot)
-        present = {one.name: one for one in variables.capture() if point.has_resumed and not one.is_blank}
+        why_no_best = self._why_no_best(files, snapshot)
+
         # What the script has restored from a checkpoint of its own may be newer than the snapshot.
-        is_ahead = point.has_resumed and bool(why or any(map(is_model, newer)))
-        knows_best = is_ahead and any(one.role == Role.SCORE.value for one in present.values())
-        is_whole = self._host.agree(not why and not knows_best)
-        chosen = [one for one in snapshot.values if not one.lost and (is_whole or one.role == Role.HISTORY.value)]
-        chosen = [one for one in chosen if one.is_of_best or not (is_ahead and one.name in present)]
-        if point.has_resumed and 0 <= point.epoch < snapshot.epoch:
-            # The script trains on from an earlier epoch, for which it has its own data. Only the best model is later.
-            chosen = [
-                one for one in chosen if one.is_of_best or (one.role == Role.HISTORY.value and one.name not in present)
-            ]
-        failed = variables.restore(chosen, is_edited=why == EDITED)
+        own = {value.name: value for value in variables.capture() if point.has_resumed and not value.is_blank}
+        prefers_own = point.has_resumed and (bool(why_no_best) or any(map(is_model, newer)))
+        has_own_best = prefers_own and any(value.role == Role.SCORE.value for value in own.values())
+        restores_best = self._host.agree(not why_no_best and not has_own_best)
+
+        chosen = _values_to_restore(snapshot, point, own, restores_best=restores_best, prefers_own=prefers_own)
+        failed = variables.restore(chosen, is_edited=self._is_edited)
         self._report_values(snapshot, chosen, failed)
-        why = why or next((f"`{one.name}` cannot be set" for one in failed if one.role == Role.SCORE.value), "")
-        if why or not is_whole:
-            if why and not knows_best:
-                self.warn_of_best(snapshot, why)
-            # The replay's score stays, and needs its files, but not a checkpoint that the user had deleted.
-            keep = self._replayed_best.paths - files.earlier.difference(best)
-            # A script that has the score of its best model itself must be able to save a better one with its score.
-            is_guarded = not why and best_files.scores_of(present.values()) == best_files.scores_of(snapshot.values)
-            files.end_replay(keep=keep, protect=newer if is_guarded else [*newer, *best])
-            self._last = replace(snapshot, values=variables.capture())
+        failed_scores = [value.name for value in failed if value.role == Role.SCORE.value]
+        if failed_scores and not why_no_best:
+            why_no_best = f"`{failed_scores[0]}` cannot be set"
+
+        if restores_best and not why_no_best:
+            self._go_on_with_stored_best(files, point, newer)
             return
+        if why_no_best and not has_own_best:
+            self.warn_of_best(snapshot, why_no_best)
+        has_same_scores = best_files.scores_of(own.values()) == best_files.scores_of(snapshot.values)
+        self._go_on_with_present_best(files, newer, matches_files=has_same_scores and not why_no_best)
+        self._last = replace(snapshot, values=variables.capture())
+
+    def _go_on_with_stored_best(self, files: KeptFiles, point: Point, newer: list[str]) -> None:
+        """End the replay of a script that has its scores back. newer: the files that it wrote after the snapshot."""
+        snapshot = self._stored
         files.removed.update(newer)
         files.end_replay(protect=newer)
         files.changed = dict.fromkeys(newer)
@@ -385,11 +430,23 @@ class ScriptMemory:
             files.lacks_entry = lambda path: (
                 path in unchanged if path in files.earlier else logged <= files.journal.paths.keys()
             )
-        self._unsure = snapshot if any(path in newer and os.path.exists(path) for path in best) else None
+        if any(path in newer and os.path.exists(path) for path in best_files.paths_of(snapshot)):
+            self._unsure = snapshot
+
+    def _go_on_with_present_best(self, files: KeptFiles, newer: list[str], *, matches_files: bool) -> None:
+        """End the replay of a script that keeps the scores of its replay, or of its own checkpoint.
+
+        matches_files: whether these are the scores of its saved best models.
+        """
+        best = best_files.paths_of(self._stored)
+        # The replay's score stays, and needs its files, but not a checkpoint that the user had deleted.
+        keep = self._replayed_best.paths - files.earlier.difference(best)
+        # A script that has the score of its best model itself must be able to save a better one with its score.
+        files.end_replay(keep=keep, protect=newer if matches_files else [*newer, *best])
 
     def _why_no_best(self, files: KeptFiles, snapshot: Snapshot) -> str:
         """Return why the scores of a snapshot must not be restored; empty if they may be."""
-        if snapshot.edits != self._host.edits:
+        if self._is_edited:
             return EDITED
         if lost := _lost_best(snapshot):
             return f"its copy in memory, `{lost.name}`, {lost.lost}"
@@ -405,7 +462,8 @@ class ScriptMemory:
         """Put the files back, and stop protecting them: the script has caught up."""
         may_be_results = self._variables is None or self._has_finished
         files.release(keep=files.created if may_be_results else self._replayed_best.paths)
-        self._is_catching_up, unsure, self._unsure = False, self._unsure, None
+        self._phase = Phase.TRAINING
+        unsure, self._unsure = self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables
         # If the script has skipped the epoch of that file, it has measured the missing score again.
@@ -415,12 +473,13 @@ class ScriptMemory:
 
     def follow_trainer(self, capture: Callable[[], list[Value]]) -> Snapshot | None:
         """Keep the values of a Trainer's callbacks, and return their snapshot if the caller is to restore it."""
-        snapshot, self._awaited, self._of_trainer = self._awaited, None, capture
-        if snapshot is None or self._files is None:
+        self._of_trainer = capture
+        if self._phase is not Phase.REPEATING or self._files is None:
             return None
+        self._phase = Phase.SKIPPING
         self._files.put_back()
-        self._last = snapshot
-        if snapshot.edits == self._host.edits:
+        snapshot = self._last = self._stored
+        if not self._is_edited:
             return snapshot
         if self._host.point().progress:
             self.warn_of_best(snapshot, EDITED)
@@ -447,30 +506,32 @@ class ScriptMemory:
 
         is_last: whether it is known that no training follows.
         """
-        if (files := self._files) is None or not self._is_catching_up:
+        if (files := self._files) is None or self._phase is Phase.TRAINING:
             return
         self._is_outside = True
         files.put_back()
         files.set_stage(repeats=False, skips=False)
-        if self._has_finished and (snapshot := self._awaited) is not None and (is_last or snapshot.epoch < 0):
-            self._restore(files, snapshot, self._host.point())
-        if self._has_finished and self._awaited is None:
+        if self._has_finished and self._phase is Phase.REPEATING and (is_last or self._stored.epoch < 0):
+            self._restore(files, self._host.point())
+        if self._has_finished and self._phase is Phase.SKIPPING:
             self._end_catching_up(files)
 
     def close(self, *, finished: bool) -> None:
         """Note that the node has detached. A script that still repeats its loop may go on writing false files."""
-        self._has_finished, self.is_watching = finished, self._is_catching_up
+        self._has_finished = finished
+        self.is_watching = self.is_catching_up
         if (files := self._files) is None:
             return
-        if self._is_catching_up and not finished and self._host.is_leaving():
+        has_snapshot = self._phase is Phase.REPEATING or bool(self._last.writer)
+        if self.is_catching_up and not finished and self._host.is_leaving():
             files.end_replay(protect=files.protected)
-        elif self._is_catching_up and finished and self._variables is not None and (self._awaited or self._last.writer):
+        elif self.is_catching_up and finished and self._variables is not None and has_snapshot:
             self._is_outside = False
             self._before_file_access()
         else:
-            self._awaited = self._unsure = None
+            self._unsure = None
             self._end_catching_up(files)
-        if not self._is_catching_up:
+        if self._phase is Phase.TRAINING:
             files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
             self._undo.close()
 
@@ -531,6 +592,29 @@ class ScriptMemory:
     def _warn(self, message: str) -> None:
         if self._host.leads:
             self._host.warn(message)
+
+
+def _values_to_restore(
+    snapshot: Snapshot, point: Point, own: Collection[str], *, restores_best: bool, prefers_own: bool
+) -> list[Value]:
+    """Choose the values of a snapshot that the script gets back.
+
+    own: the names of the variables that it has set from a checkpoint of its own. prefers_own: whether these stay.
+    """
+    resumes_earlier = point.has_resumed and 0 <= point.epoch < snapshot.epoch
+
+    def is_restored(value: Value) -> bool:
+        if value.is_of_best:
+            return restores_best
+        is_history = value.role == Role.HISTORY.value
+        if resumes_earlier:
+            # The script trains on from an earlier epoch, for which it has its own data. Only the best model is later.
+            return is_history and value.name not in own
+        if prefers_own and value.name in own:
+            return False
+        return is_history or restores_best
+
+    return [value for value in snapshot.values if not value.lost and is_restored(value)]
 
 
 def _lost_best(snapshot: Snapshot) -> Value | None:
