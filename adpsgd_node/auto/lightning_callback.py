@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook
 from adpsgd_node.trainer.node import Node, loop_of
@@ -25,7 +26,7 @@ class AutoCallback(AdpsgdCallback):
         if self.node is not None and not self._has_trained and loop_of(self.node).driver.last_pass_has_ended:
             trainer.should_stop = True
             if not _may_load_average(trainer):  # else the nodes agree on their averages, in `on_train_end`
-                loop_of(self.node).driver.finish()
+                loop_of(self.node).driver.finish(FinishReason.LAST_EPOCH)
 
 
 def _may_load_average(trainer: Any) -> bool:

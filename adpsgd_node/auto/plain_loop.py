@@ -45,6 +45,7 @@ from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.auto.summed_loss import SummedLoss
 from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.config import auto_options
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
@@ -58,7 +59,7 @@ from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.node import Node, before_load, loop_of, note_loss, noticed_pause
+from adpsgd_node.trainer.node import Node, before_load, finish_for, loop_of, note_loss, noticed_pause
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
@@ -114,7 +115,7 @@ class ScriptWatch:
             note_created(optimizer)
             note_training()
             if self._node is not None and self._second is not None and not children.is_fork():
-                self._second.note_created(optimizer, self._finish)
+                self._second.note_created(optimizer, lambda: self._finish(FinishReason.NEW_OPTIMIZER))
 
         @Patch.BACKWARD.over(torch.autograd, "backward")
         @_disable_dynamo
@@ -154,7 +155,10 @@ class ScriptWatch:
         self._end_busy()
         if self._node is not None:
             self._report(self._loss.read() if succeeded else None)
-            self._node.finish() if succeeded else self._node.detach()
+            if succeeded:
+                finish_for(self._node, FinishReason.SCRIPT_ENDED)
+            else:
+                self._node.detach()
         SAVED.report(succeeded=succeeded)
         return not self._waits
 
@@ -287,7 +291,7 @@ class ScriptWatch:
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
         loop_of(self._node).listener = self
         before_load(self._node, lambda: self._report(self._loss.read()))
-        READERS.joined(self._node, self._finish, has_loader=loader is not None)
+        READERS.joined(self._node, lambda: self._finish(FinishReason.NO_BATCHES), has_loader=loader is not None)
         return loop_of(self._node)
 
     def _follow_counters(self, loop: Loop, reading: Reading) -> None:
@@ -399,11 +403,11 @@ class ScriptWatch:
         assert self._node is not None, "the script has joined"
         loop = loop_of(self._node)
         if (last := loop.passes.current) and (any_batches_left or not last.pending) and loop.driver.last_pass_has_ended:
-            loop.driver.finish()
+            loop.driver.finish(FinishReason.LAST_EPOCH)
 
-    def _finish(self) -> bool:
+    def _finish(self, reason: FinishReason) -> bool:
         assert self._node is not None, "the script has joined"
-        return loop_of(self._node).driver.finish()
+        return loop_of(self._node).driver.finish(reason)
 
     def before_finish(self) -> None:
         """Report the last loss, as the nodes are about to agree on the run's model."""

@@ -7,6 +7,7 @@ from typing import Any
 from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
 
 from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer.node import Node, loop_of
 
@@ -39,7 +40,7 @@ class AutoCallback(AdpsgdCallback):
             self._request_last_checkpoint(args, state, control)
             # If the last evaluation or a callback may still choose the model, the nodes agree in `on_train_end`.
             if not self._keeps_best and not self._may_load_average():
-                loop_of(self.node).driver.finish()
+                loop_of(self.node).driver.finish(FinishReason.LAST_EPOCH)
                 control.should_save |= self._saved_at == state.global_step  # again, with the run's model
 
     def _may_load_average(self) -> bool:

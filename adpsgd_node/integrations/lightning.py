@@ -23,6 +23,7 @@ from typing import Any
 import torch
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader
 from adpsgd_node.integrations.lightning_average import FinalAverage
@@ -36,7 +37,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
-from adpsgd_node.trainer.node import Node, loop_of, noticed_pause
+from adpsgd_node.trainer.node import Node, finish_for, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 
 __all__ = ["AdpsgdCallback"]
@@ -345,7 +346,7 @@ class RunEnding:
     def finish(self, trainer: Any) -> None:
         """Finish the node, and make `ckpt_path="best"` refer to the run's best model."""
         loop_of(self._node).memory.remember(always=True)  # the code after `fit` may fail, and run again
-        result = self._node.finish()
+        result = finish_for(self._node, FinishReason.TRAINER_ENDED)
         self.close()
         best = read_best(self._node.output / BEST_FILE, self._node.run_id) if result.best else None
         if self._saver is None or best is None:

@@ -19,6 +19,7 @@ from transformers.trainer import Trainer
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, TrainerCallback
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.integrations.common import (
     OwnBestWarning,
@@ -35,7 +36,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
-from adpsgd_node.trainer.node import Node, loop_of, noticed_pause
+from adpsgd_node.trainer.node import Node, finish_for, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override
 from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
 from adpsgd_node.trainer.reporting.warning import warn
@@ -230,7 +231,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             self._early_stop.close()
         if self.node is None:
             return
-        result = self.node.finish()
+        result = finish_for(self.node, FinishReason.TRAINER_ENDED)
         path = result.path
         if result.best and (best := read_best(self.node.output / BEST_FILE, self.node.run_id)) is not None:
             state.best_metric = best.score if args.greater_is_better else -best.score

@@ -25,6 +25,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
@@ -52,7 +53,7 @@ from adpsgd_node.trainer.reference import OwnBatch
 from adpsgd_node.trainer.reporting.script_log import mark_ended
 from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
-from adpsgd_node.trainer.reporting.warning import inform, warn
+from adpsgd_node.trainer.reporting.warning import inform, log_decision, warn
 from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
@@ -92,7 +93,7 @@ class LoopHost:
     """Whether this node may stop at a step of its own. False with allreduce, where all nodes step and stop together."""
     between_batches: Callable[[], None]
     """Saves a requested state, for a loop that does not ask `should_stop`; raises `SystemExit` if the node leaves."""
-    finish: Callable[[], object]
+    finish: Callable[[FinishReason], object]
     keeps_best: Callable[[], bool]
     """Returns whether the script's last evaluation may still choose the run's model."""
     vote_to_end: Callable[[], None]
@@ -287,7 +288,8 @@ class Loop:
             self.check.other_pass(order.size)
             return None
         if self.steps.no_op and not self.steps.detached and not self.driver.asks_to_stop and self.run().ended:
-            self.driver.finish()  # else the other nodes would wait until this loop has skipped all its epochs
+            # Or else the other nodes would wait until this loop has skipped all its epochs.
+            self.driver.finish(FinishReason.RUN_ENDED)
         self._jumps = jumps or self.driver.jumps_to_epoch()
         if order is not None and not self.passes.trained and not self.steps.detached:
             self._begin_first_pass(order, shown_epoch)
@@ -497,8 +499,10 @@ class Loop:
         if not (self.steps.no_op and self.run().ended):  # else the loop is ahead of the run
             self.memory.remember(epoch=epoch)
 
-    def finish(self) -> None:
+    def finish(self, reason: FinishReason) -> None:
         """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
+        evidence = {"epoch": self.passes.epoch, "own_steps": self.steps.made, "run": self.run()}
+        log_decision(f"the node finishes, because {reason.value}", evidence)
         self.passes.finish()
         self.check.loop_ended()
         self.driver.loop_ended()
@@ -629,9 +633,7 @@ class Loop:
         self.host.header.order_digest = order.digest
         self.passes.expect(order)
         self.rates.begin(replays=not self._jumps)
-        first, resumed = self.driver.first_epoch(order.size, shown, jumps=self._jumps)
-        run = max(self.run().progress // order.size, self.place.resumed_epoch)
-        self.passes.start_at(max(min(first, run), self.passes.earlier_epochs), resumed=resumed)
+        self.driver.start(shown, jumps=self._jumps)
         if not math.isclose(self.training.dataset_size or order.size, order.size, rel_tol=0.01):
             self.check.warn(
                 f"join() was given dataset_size={self.training.dataset_size}, but an epoch of the loader has "

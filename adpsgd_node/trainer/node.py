@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
@@ -391,6 +392,10 @@ class Node:
         writes no model file. Raises `ConfigError` if the loop has stopped early in a skipped epoch, and `TrainerError`
         after `detach`.
         """
+        return self._finish_for(FinishReason.ASKED)
+
+    def _finish_for(self, reason: FinishReason) -> Result:
+        """Do the work of `finish`. Each end of the training leads here."""
         if self._result is not None:
             return self._result
         if os.getpid() == self._pid and (self._attached or self._early_exit.left):
@@ -402,7 +407,7 @@ class Node:
             )
         with torch.inference_mode(False):  # the script may go on training the model
             try:
-                self._loop.finish()
+                self._loop.finish(reason)
                 has_loaded = self._loads.has_other_weights()
                 self._result = self._finish()
                 self._on_agreed(has_loaded)
@@ -750,7 +755,7 @@ class Node:
             target_epochs=self._connection.attached.target_epochs,
             stops_alone=stops_alone,
             between_batches=self._between_batches,
-            finish=self.finish,
+            finish=self._finish_for,
             keeps_best=lambda: self._keeps_best,
             vote_to_end=functools.partial(self.end_run, vote=True),
             script_folder=self._connection.attached.script_folder,
@@ -818,6 +823,11 @@ class Node:
 def loop_of(node: Node) -> Loop:
     """Return the loop of a node, for the callbacks of frameworks and for `--auto`."""
     return node._loop
+
+
+def finish_for(node: Node, reason: FinishReason) -> Result:
+    """Like `Node.finish`, for an end that the script has not asked for."""
+    return node._finish_for(reason)
 
 
 def final_result(node: Node) -> Result | None:

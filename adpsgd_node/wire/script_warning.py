@@ -6,6 +6,7 @@ them to a named pipe beside the daemon's socket instead, as one line of JSON eac
 
 from __future__ import annotations
 
+import enum
 import json
 import re
 import select
@@ -22,6 +23,19 @@ _NUMBER = re.compile(r"(?<![\w.:/-])\d+(\.\d+)?\b")
 """Matches a number that stands alone, unlike those in `layers.3.bias`, `train.py:12` and `state-1.pt`."""
 
 
+class Purpose(enum.StrEnum):
+    """What the daemon does with a message."""
+
+    SHOW = "show"
+    """Log it once."""
+    DECISION = "decision"
+    """Log it at the level `debug`."""
+    SUMMARY = "summary"
+    """Keep it for `explain`, in place of the last summary."""
+    STAYS_OUTSIDE = "stays-outside"
+    """Log it, and do not expect the script to join the run."""
+
+
 @dataclass(frozen=True, slots=True)
 class ScriptWarning:
     """Something that a script's process tells the user."""
@@ -31,6 +45,7 @@ class ScriptWarning:
     """Options of `adpsgd-node up` that mend what the message is about."""
     calm: bool = False
     """Whether the message only informs, so that it is not shown as a warning."""
+    purpose: Purpose = Purpose.SHOW
 
     @property
     def topic(self) -> str:
@@ -44,7 +59,8 @@ def encode(warning: ScriptWarning) -> bytes:
     Raises `WireError` if the options alone are too long.
     """
     message = warning.message[:MAX_LINE_BYTES]
-    while len(line := json.dumps([message, warning.options, warning.calm]).encode() + b"\n") > MAX_LINE_BYTES:
+    others = warning.options, warning.calm, warning.purpose
+    while len(line := json.dumps([message, *others]).encode() + b"\n") > MAX_LINE_BYTES:
         if len(message) < 100:
             raise WireError(f"the options of a warning are longer than {MAX_LINE_BYTES} bytes")
         message = message[: len(message) * 3 // 4] + "..."
@@ -58,6 +74,7 @@ def decode(line: bytes) -> ScriptWarning:
     except (ValueError, RecursionError):
         fields = None
     match fields:
-        case [str(message), list(options), bool(calm)] if message and all(isinstance(one, str) for one in options):
-            return ScriptWarning(message, tuple(options), calm)
+        case [str(message), list(options), bool(calm), purpose] if message and purpose in list(Purpose):
+            if all(isinstance(option, str) for option in options):
+                return ScriptWarning(message, tuple(options), calm, Purpose(purpose))
     raise WireError(f"a line of {len(line)} bytes from the script is not a warning")

@@ -30,13 +30,16 @@ from adpsgd_node.auto.micro_batches.dividing import Dividing
 from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.counter import FAR, choose_jump
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.passes import Pass
+from adpsgd_node.core.loop.start import CounterEvidence, decide_start
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.stages import trains_again
 from adpsgd_node.source.syntax import last_name
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.loop import BEGINNING, Loop
+from adpsgd_node.trainer.reporting.warning import log_decision
 
 PROBATION = 6
 """Steps within which a counter must prove to grow with the optimizer, while a late node makes no-op steps."""
@@ -122,39 +125,55 @@ class CounterDriver(EpochDriver):
         measured = [site for site in active if site.stepped(self._steps, STEP.left_out)]
         if STEP.windows or self._dividing.is_watching:
             self._dividing.stepped()
-        # Without a main counter, only new sites and passes matter at once. The rest is looked at every `READ_EVERY`
-        # steps.
-        this, is_early = self.loop.passes.current, self._steps <= READ_EVERY or self._unproven < PROBATION
+        this = self.loop.passes.current
         if this is not None and this.exhausted and self._leaving is not None:  # a wrapper has read ahead
             self._leaving.pass_ended()
-        is_news = measured or this is None or this is not self._epochs.last_pass
-        if self._main is None and not (is_early or is_news) and self._steps % READ_EVERY:
+
+        # In a plain loop over epochs, most steps bring nothing new, and must cost next to nothing.
+        is_early = self._steps <= READ_EVERY or self._unproven < PROBATION
+        is_in_known_pass = this is not None and this is self._epochs.last_pass
+        is_routine = is_in_known_pass and not measured and not is_early
+        if self._main is None and is_routine and self._steps % READ_EVERY != 0:
             self._position += 1
             return
+
         self._in_step += [site for site in measured if site not in self._in_step]
         self._advance(measured)
-        if (
-            self._steps <= PROBATION
-            or self._steps.bit_count() == 1
-            or (self._main and this is not self._epochs.last_pass)
-        ):
+        # The script's tests may depend on values that change, such as the epoch.
+        is_due = self._steps <= PROBATION or self._steps.bit_count() == 1
+        counter_is_in_new_pass = self._main is not None and this is not self._epochs.last_pass
+        if is_due or counter_is_in_new_pass:
             hooks.reads.clear()
             self._read_at = max(self._read_at, self._steps)
         if measured or self._read_at >= self._steps:
             self._read(Stack(self._carried.uses.scheduling), active if measured else [])
-        if (main := self._main) is not None and main.restarts and main.ends:
+
+        self._follow_epochs()
+        self._propose_target()
+        if self._main is None:
+            self._await_main()
+        # A second counter may begin to follow a few steps after the main counter.
+        observed_steps = self._unproven if self._main is None else self._steps
+        self._advice.after_step(may_be_early=observed_steps < PROBATION)
+
+    def _follow_epochs(self) -> None:
+        """Update the loop over epochs after a step."""
+        main = self._main
+        # `for epoch in ...: for step in range(n):`. Each node makes the last step of the inner loop.
+        if main is not None and main.restarts and main.ends:
             self._note_visit(main, main.is_visited_by_all or not main.steps_left(main.ends[0]))
         index = main.site if main is not None and self._counts_batches(main) else None
         self._epochs.after_step(index, has_counter=main is not None)
+        # `for index in range(n): next(batches)` has used up this node's part of the epoch.
         if self._epochs.ends_rounds and self.loop.pass_is_prolonged and not self.loop.run().ended:
             self._epochs.end_round()
-        self._propose_target()
-        if main is None and self._unproven < PROBATION:
-            self._unproven += not self.loop.steps.skipping(self.loop.run())
-        if main is None and self._waits_for_main(expected=self._expects_main):
+
+    def _await_main(self) -> None:
+        """Count a step without a main counter. A late node makes no-op steps as long as one may still turn up."""
+        if self._unproven < PROBATION and not self.loop.steps.skipping(self.loop.run()):
+            self._unproven += 1
+        if self._waits_for_main(expected=self._expects_main):
             self.loop.skip_step(catching_up=True)
-        # A second counter may begin to follow a few steps after the main counter.
-        self._advice.after_step(may_be_early=(self._unproven if main is None else self._steps) < PROBATION)
 
     def _read(self, stack: Stack, active: list[Site]) -> None:
         """Read the running loops. active: the sites that have counted in this step, if one may begin to follow."""
@@ -247,7 +266,7 @@ class CounterDriver(EpochDriver):
         run, is_last = loop.run(), key == epochs.whole_training
         is_done = run.ended or self.last_pass_has_ended or self.has_read_its_stream()
         if is_last and (is_done or not run.target or epochs.has_rounds_left()):
-            self.finish()
+            self.finish(FinishReason.LOOP_LEFT)
         if loop.steps.detached and key in epochs.around_step:
             self._dividing.close()
         if (is_last or key == self._final_loop) and loop.steps.detached and self._left_at is None:
@@ -385,21 +404,31 @@ class CounterDriver(EpochDriver):
 
     def _resumed_at(self, counter: Counter, stack: Stack) -> int:
         """Return the position at which the script has begun, which is not 0 if it has loaded its own checkpoint."""
-        site, outer = counter.site, stack.loops[0].site
-        if counter.restarts:
-            laps = outer.first if outer is not None and outer.first > 1 and counter.ends else 0
-            resumed = laps and laps * (self._position - self._lap_began + counter.steps_left(counter.ends[0]))
-        else:
-            resumed = (site.first - (0 if site.is_loop else site.increment)) // counter.growth
-        if resumed <= 1 and (final := next((end for end in counter.ends if end.is_final), None)):
-            # A loop such as `range(steps - done)` is shorter than it was at the script's save, by about what was done.
-            done, before = map(self.loop.steps.steps_at, self.loop.restored.saved_progress or (0, 0))
-            missing = before - self._position - counter.steps_left(final)
-            return missing if abs(missing - done) < done / 4 else 0
-        # A loop may count from 1. And a target may be what is left of the loop, or lie below its first value.
-        length = self.loop.counter_step().length
-        is_rest = any(length == self._position + counter.steps_left(end) for end in counter.ends if end.is_final)
-        return resumed if 1 < resumed < (length or FAR) and not is_rest else 0
+        saved_samples, saved_target = self.loop.restored.saved_progress or (0, 0)
+        evidence = CounterEvidence(
+            first_step=self._first_step_of(counter, stack),
+            loop_lengths=tuple(self._position + counter.steps_left(end) for end in counter.ends if end.is_final),
+            run_length=self.loop.counter_step().length,
+            saved_step=self.loop.steps.steps_at(saved_samples),
+            saved_length=self.loop.steps.steps_at(saved_target),
+        )
+        start = decide_start(evidence)
+        log_decision(f"the loop begins at step {start.position}, because {start.reason.value}", evidence)
+        return start.position
+
+    def _first_step_of(self, counter: Counter, stack: Stack) -> int:
+        """Return the steps that the first value of a counter stands for."""
+        site = counter.site
+        if not counter.restarts:
+            # `step += 1` shows its first value only after the increment.
+            initial = site.first if site.is_loop else site.first - site.increment
+            return initial // counter.growth
+        # `for epoch in range(first, epochs): for step in range(n):`. A new loop may count from 1.
+        outer = stack.loops[0].site
+        if outer is None or outer.first <= 1 or not counter.ends:
+            return 0
+        steps_in_round = self._position - self._lap_began + counter.steps_left(counter.ends[0])
+        return outer.first * steps_in_round
 
     def _follow(self, counter: Counter) -> None:
         self._counters[counter.site], counter.site.follows = counter, True
@@ -485,7 +514,7 @@ class CounterDriver(EpochDriver):
             targets.append(loop.steps.samples_at(self._length))
         earlier, self.inferred_target = self.inferred_target, min(targets, default=0)
         if not loop.host.target_steps and (self.inferred_target or earlier):
-            self._set_target(self.inferred_target)
+            self._set_target(self.inferred_target, "the script's loop")
 
     def _state_length(self, by_epochs: int) -> None:
         """Decide from the counter's end what the script's steps mean, unless its loop over epochs ends sooner.
@@ -612,7 +641,7 @@ class CounterDriver(EpochDriver):
             loop.steps.least = min(loop.steps.least, loop.steps.samples_at(loop.counter_step().done + is_whole))
             self._dividing.is_suspended, flags = bool(flags & _STUCK), flags & ~_STUCK
         if flags & _FINISH:
-            self.finish()
+            self.finish(FinishReason.LAST_STEP)
             self._dividing.complete_loop()
             if self._is_endless and self._position >= loop.counter_step().done + STEPS_BEYOND:
                 self._advice.ends_loop()

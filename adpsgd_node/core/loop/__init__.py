@@ -10,6 +10,8 @@ here translate between the two. `trainer/loop.py` tells them what the script doe
 - `SchedulerCalls` hears of each `step()` of a learning-rate scheduler, and finds where that scheduler would be on one
   machine.
 
+`start` decides where in the run the loop begins, and `finish` names the reasons for which it ends.
+
 Each class reads the classes above it in this list, and writes only its own fields.
 
 The run's progress arrives as one number, `Run.progress`, which decides about epochs, schedules and the end. Which

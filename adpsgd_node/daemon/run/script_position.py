@@ -6,6 +6,7 @@ checkpoint's steps and samples become one entry of the run's counters (`SCRIPT_C
 
 from __future__ import annotations
 
+from adpsgd_node.core.loop.start import target_is_rest
 from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, ProgressEntry
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.model_buffer.header import Header
@@ -85,7 +86,7 @@ class ScriptPosition:
         target = run.target_samples or (run.asked.steps or 0) * samples // max(1, header.begin_steps)
         if not target:
             return True
-        if header.begin_left and 2 * abs(target - header.begin_left) < epoch:
+        if target_is_rest(target, header.begin_left, epoch):
             self._log.info("the run begins at 0 samples, because its target is what is left of the script's loop")
             return False
         if target <= samples:

@@ -12,7 +12,7 @@ from pathlib import Path
 from adpsgd_node.daemon.script.typed_command import combined
 from adpsgd_node.errors import WireError
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.wire.script_warning import MAX_LINE_BYTES, PIPE, ScriptWarning, decode
+from adpsgd_node.wire.script_warning import MAX_LINE_BYTES, PIPE, Purpose, ScriptWarning, decode
 
 MAX_WARNINGS = 100
 """Most warnings of its script that a node logs."""
@@ -35,6 +35,13 @@ class WarningLog:
         self._log = EventLog("from-script", max_length=MAX_LOGGED_LENGTH)
 
     def show(self, warning: ScriptWarning) -> None:
+        """Handle a message of the script as its purpose asks."""
+        if warning.purpose is Purpose.DECISION:
+            self._log.debug(warning.message)
+        else:
+            self._log_once(warning)
+
+    def _log_once(self, warning: ScriptWarning) -> None:
         """Log a warning, unless one with the same topic was logged."""
         if warning.topic in self._topics or len(self._topics) > MAX_WARNINGS:
             return

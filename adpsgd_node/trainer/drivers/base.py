@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import functools
+from dataclasses import replace
 
+from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.core.loop.start import EpochEvidence, Start, decide_start, target_is_rest
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.drivers.own_checkpoint import Position, ask_to_begin
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.reporting.warning import log_decision
 
 MEASURED_STEPS = 8
 """Steps after which `--steps` is converted to samples at the latest, even if no two steps in a row had the same size.
@@ -28,17 +32,45 @@ class BaseDriver(LoopDriver):
         self.loop, self.is_between_epochs = loop, loop.is_between_epochs
         self.target_is_open = loop.host.target_steps > 0
 
+    def _evidence(self) -> EpochEvidence:
+        """Return the evidence for the start that each kind of loop has."""
+        loop = self.loop
+        return EpochEvidence(
+            run_epoch=loop.run().progress // loop.epoch_samples,
+            earlier_epochs=loop.passes.earlier_epochs,
+            scheduler_position=loop.rates.resumed_at(),
+            has_loaded_optimizer=loop.restored.by_script,
+        )
+
+    def _start_by(self, evidence: EpochEvidence) -> Start:
+        """Decide the first epoch, after asking the run to move there if the script has resumed."""
+        size = self.loop.epoch_samples
+        if (request := decide_start(evidence).request) is not None:
+            is_granted = self.begin_at(request.epoch * size, request.left * size, doubt=request.doubt * size)
+            evidence = replace(evidence, is_granted=is_granted, run_epoch=self.loop.run().progress // size)
+        return self._place_loop(evidence)
+
+    def _place_loop(self, evidence: EpochEvidence) -> Start:
+        """Put the loop at the epoch that follows from this evidence."""
+        start = decide_start(evidence)
+        log_decision(f"the loop begins at epoch {start.position}, because {start.reason.value}", evidence)
+        self.loop.place.evidence = evidence
+        self.loop.passes.start_at(start.position, resumed=start.has_resumed)
+        return start
+
     def begin_at(self, samples: int, left: int = 0, *, doubt: int = 0) -> bool:
         loop = self.loop
-        saved, size = loop.restored.saved_epochs, loop.epoch_samples
+        saved = loop.restored.saved_epochs
+        size = loop.epoch_samples
         # A script that is far ahead of its own save counts training from before the run, too.
-        if samples <= 0 or loop.steps.detached or (saved is not None and 0 < (saved + 1) * size < samples - doubt):
+        is_beyond_save = saved is not None and 0 < (saved + 1) * size < samples - doubt
+        if samples <= 0 or loop.steps.detached or is_beyond_save:
             return False
         if loop.stops_alone:
             self._ask_to_begin(samples, left)
         run = loop.run()
-        is_rest = left > 0 and 2 * abs(run.target - left) < size
-        if saved is None and (is_rest or 0 < run.target <= samples or not loop.stops_alone):
+        counts_from_zero = target_is_rest(run.target, left, size) or 0 < run.target <= samples or not loop.stops_alone
+        if saved is None and counts_from_zero:
             return False
         has_model = run.progress > loop.steps.samples
         if has_model and samples - run.progress > doubt + max(SMALL_LEAD * samples, loop.steps.samples_at(2)):
@@ -86,11 +118,12 @@ class BaseDriver(LoopDriver):
         is_known = steps.passes.step_size_is_known or (steps.batch_size and not steps.passes.sizes)
         if is_known or steps.made >= min(count, MEASURED_STEPS):
             self.target_is_open = self._awaits_reference()
-            self._set_target(steps.place(count, self.loop.run(), steps.ratio)[1])
+            self._set_target(steps.place(count, self.loop.run(), steps.ratio)[1], "--steps")
 
-    def _set_target(self, samples: int, count: int = 0) -> None:
+    def _set_target(self, samples: int, source: str, count: int = 0) -> None:
         """Send the script's target in samples to the daemon, if it has changed; 0 withdraws it.
 
+        source: what the target comes from, for the log.
         count: the target in steps, if the samples are only an estimate from it.
         """
         host, steps = self.loop.host, self.loop.steps
@@ -98,6 +131,9 @@ class BaseDriver(LoopDriver):
             host.header.script_steps = host.target_steps or count or (steps.length and steps.steps_at(samples))
             host.header.script_target = samples
             host.count(0)  # wakes the daemon
+            target = f"{samples} samples" if samples else "withdrawn"
+            evidence = {"epoch_samples": self.loop.epoch_samples, "steps": host.header.script_steps}
+            log_decision(f"the target from {source} is {target}", evidence)
 
     def _awaits_reference(self) -> bool:
         """Return whether `--steps` must not be converted yet, as the run keeps the first target that it gets."""
@@ -136,10 +172,10 @@ class BaseDriver(LoopDriver):
         if self.has_read_its_stream() and not self.loop.run().ended:
             self.loop.host.vote_to_end()
 
-    def finish(self) -> bool:
+    def finish(self, reason: FinishReason) -> bool:
         if self.loop.steps.detached:
             return False
         if self.loop.listener is not None:
             self.loop.listener.before_finish()
-        self.loop.host.finish()
+        self.loop.host.finish(reason)
         return True

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import abc
 
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.passes import Pass
 
 
@@ -43,10 +44,9 @@ class LoopDriver(abc.ABC):
     # The start
 
     @abc.abstractmethod
-    def first_epoch(self, size: int, shown: int, *, jumps: bool) -> tuple[int, bool]:
-        """Return the epoch at which the loop begins, and whether the script has resumed by itself.
+    def start(self, shown: int, *, jumps: bool) -> None:
+        """Put the loop at its first epoch, and the run too if the script has resumed. Call it before the first pass.
 
-        size: the samples in an epoch.
         shown: the argument of the script's last call of `set_epoch`.
         jumps: whether the first pass goes straight to the run's epoch anyway.
         """
@@ -134,5 +134,5 @@ class LoopDriver(abc.ABC):
         """Note that the node is about to finish, by `finish` or at the script's own request."""
 
     @abc.abstractmethod
-    def finish(self) -> bool:
+    def finish(self, reason: FinishReason) -> bool:
         """Agree with the other nodes on the run's model; return False if the node has finished or left already."""

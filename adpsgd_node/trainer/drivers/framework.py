@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from adpsgd_node.trainer.drivers.base import BaseDriver
 from adpsgd_node.trainer.loop import Loop
@@ -19,9 +20,9 @@ class TrainerDriver(BaseDriver):
         self.epoch = epoch
         self._length: Callable[[], int] | None = None
 
-    def first_epoch(self, size: int, shown: int, *, jumps: bool) -> tuple[int, bool]:
-        del size, shown, jumps
-        return self.epoch, bool(self.loop.rates.resumed_at() or self.loop.restored.by_script)
+    def start(self, shown: int, *, jumps: bool) -> None:
+        del shown, jumps
+        self._start_by(replace(self._evidence(), trainer_epoch=self.epoch))
 
     def set_length(self, samples: Callable[[], int]) -> None:
         """Make the length of the Trainer's training the run's target, unless an option gives a target.
@@ -36,4 +37,4 @@ class TrainerDriver(BaseDriver):
         if self._length is None:
             super().update_target()
         else:
-            self._set_target(self._length())
+            self._set_target(self._length(), "--steps" if self.loop.host.target_steps else "the Trainer's limit")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.loop import Loop
@@ -38,7 +39,7 @@ class NumberedSteps(EpochDriver):
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or loop.passes.shape is not None
             # With a loader, wait for the first step, which shows how many samples a step has.
             if (loop.steps.made or not loop.passes.sizes) and is_off:
-                self._set_target(target, count)
+                self._set_target(target, "node.steps()", count)
             # A divided step, or one of a batch below the reference, may be less than a step of the run, so its number
             # may come again.
             is_whole = not loop.steps.no_op and loop.steps.scale >= 1 and loop.steps.divisor == 1
@@ -49,7 +50,7 @@ class NumberedSteps(EpochDriver):
             is_last = is_own_target and step >= count - 1 and loop.stops_alone and not loop.has_trained_alone
             if (ended or is_last) and before < count - 1 and not loop.steps.detached:
                 if not loop.host.keeps_best():
-                    self.finish()
+                    self.finish(FinishReason.LAST_STEP)
                 loop.skip_step(catching_up=False)
                 yield count - 1
             if ended or is_last or (is_own_target and step >= count):

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from adpsgd_node.core.loop.epoch_count import EpochCount
+from adpsgd_node.core.loop.start import EpochEvidence
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume.fingerprint import Fingerprint
 from adpsgd_node.resume.save_watch import SaveWatch
-from adpsgd_node.source.loops import EpochCount
 from adpsgd_node.source.syntax import Loop
 from adpsgd_node.trainer.progress import Progress
 
@@ -22,8 +23,8 @@ class ScriptPlace:
         """`loops_around_pass` for a first pass that began before the script joined; else None."""
         self.first_round: EpochCount | None = None
         """The first round of the script's loop over epochs; None if no such loop was found."""
-        self.resumed_epoch = 0
-        """The run's epoch at which the script has resumed, if that holds even where the run has not come as far."""
+        self.evidence = EpochEvidence()
+        """What has decided the loop's first epoch."""
         self._steps, self._header, self._progress = steps, header, progress
         self._watch: SaveWatch | None = None
         self._first_step = header.step

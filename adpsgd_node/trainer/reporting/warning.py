@@ -12,10 +12,10 @@ import sys
 import warnings
 from collections.abc import Sequence
 
-from adpsgd_node.config import trainer_socket
+from adpsgd_node.config import launched_rank, trainer_socket
 from adpsgd_node.errors import WireError
 from adpsgd_node.trainer.search import script_level
-from adpsgd_node.wire.script_warning import PIPE, ScriptWarning, encode
+from adpsgd_node.wire.script_warning import PIPE, Purpose, ScriptWarning, encode
 
 
 def warn(message: str, *, options: Sequence[str] = ()) -> None:
@@ -38,6 +38,17 @@ def inform(message: str) -> None:
     """Show a line about something that needs no action. Never waits for the daemon."""
     if not _send(ScriptWarning(message, calm=True)):
         print(f"adpsgd-node: {message}", file=sys.stderr)
+
+
+def log_decision(decision: str, evidence: object) -> None:
+    """Log a decision with its evidence, which `adpsgd-node up --log-level debug` shows."""
+    tell_daemon(Purpose.DECISION, f"{decision}. Evidence: {evidence}")
+
+
+def tell_daemon(purpose: Purpose, message: str) -> None:
+    """Pass a message from rank 0 to the daemon that has started this script, if any. Never waits for the daemon."""
+    if launched_rank()[0] == 0:
+        _send(ScriptWarning(message, purpose=purpose))
 
 
 def _send(warning: ScriptWarning) -> bool:

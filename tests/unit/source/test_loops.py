@@ -9,7 +9,8 @@ from types import FunctionType, SimpleNamespace
 
 import pytest
 
-from adpsgd_node.source.loops import Epochs, epoch_count, loops_around_pass
+from adpsgd_node.core.loop.epoch_count import Epochs
+from adpsgd_node.source.loops import epoch_count, loops_around_pass
 
 CALLS = "\nfor i in range(first, 12):\n result = helper()"
 

@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import adpsgd_node
+from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
@@ -65,7 +66,7 @@ def test_a_loop_that_ends_with_the_skipped_epochs_is_told_if_the_run_goes_on(scr
     loader = joined(script, epochs, before=3 * SIZE - BATCH * (not warns))
     for _ in range(3):
         script.train(loader)
-    loop_of(script.node).finish()
+    loop_of(script.node).finish(FinishReason.ASKED)
     assert any("give it more" in text for text in said()) == warns
 
 
