@@ -41,7 +41,7 @@ class AutoCallback(AdpsgdCallback):
             # If the last evaluation or a callback may still choose the model, the nodes agree in `on_train_end`.
             if not self._keeps_best and not self._may_load_average():
                 loop_of(self.node).driver.finish(FinishReason.LAST_EPOCH)
-                control.should_save |= self._saved_at == state.global_step  # again, with the run's model
+                control.should_save |= self._memory.saved_at == state.global_step  # again, with the run's model
 
     def _may_load_average(self) -> bool:
         """Return whether a callback may replace the weights when training ends, for example by their moving average."""

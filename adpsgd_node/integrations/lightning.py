@@ -1,14 +1,15 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
 The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
-Six helpers adapt what Lightning would otherwise decide for one machine alone:
+Seven helpers adapt what Lightning would otherwise decide for one machine alone:
 
 - `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
 - `DividedFit`, in `lightning_division`, gives each step only this node's part of its micro-batches.
 - `FinalAverage`, in `lightning_average`, makes `StochasticWeightAveraging` end with the run.
 - `RunEnding` applies early stopping and the choice of the best model to the whole run.
 - `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
-- `keep_callbacks`, in `lightning_memory`, keeps the best checkpoints and the patience through a restart.
+- `RunValidation`, in `lightning_validation`, counts `val_check_interval` in the batches of all nodes.
+- `FitMemory`, in `lightning_memory`, keeps the count of steps, the checkpoints and the patience through a restart.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_sa
 from adpsgd_node.integrations.lightning_average import FinalAverage
 from adpsgd_node.integrations.lightning_division import DividedFit, divide_fit
 from adpsgd_node.integrations.lightning_length import RunLength
-from adpsgd_node.integrations.lightning_memory import COUNTERS, keep_callbacks
+from adpsgd_node.integrations.lightning_memory import COUNTERS, FitMemory
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
+from adpsgd_node.integrations.lightning_validation import RunValidation
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
@@ -55,6 +57,8 @@ _INTERNALS = (
     "fit_loop.min_epochs",
     "fit_loop.epoch_loop.max_steps",
     "fit_loop.epoch_loop.min_steps",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total",
     "fit_loop.epoch_loop._num_ready_batches_reached",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
 )
@@ -87,8 +91,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._metrics = NewNumbers()
         self._assigned: Any = None
         """The loaders that already yield this node's part of the data."""
-        self._val_check_batch: float | None = None
-        """The Trainer's own `val_check_batch` while `_end_epoch_with_pass` has replaced it; None otherwise."""
+        self._validation: RunValidation | None = None
         self._replayed: ReplayedEpochs | None = None
         self._average: FinalAverage | None = None
         self._divided: DividedFit | None = None
@@ -122,12 +125,16 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         for saver in callbacks_of(trainer, "Checkpoint"):
             if folder := getattr(saver, "dirpath", None):
                 saver.dirpath = own_folder(node, str(folder))
-        remembers = keep_callbacks(trainer, loop_of(node))
+        self._memory = FitMemory(trainer, loop_of(node))
+        remembers = self._memory.restore_callbacks()
         self._average = FinalAverage(trainer, node)
         self._assign(trainer, node)
         self._ending = RunEnding(trainer, node, load_best=self._load_best, remembers=remembers)
         step_samples = options["batch_size"] * trainer.world_size
         self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
+        self._memory.restore_count()  # not earlier, as `RunLength` takes a count for that of a loaded checkpoint
+        self._length.head_start = self._memory.count.head_start
+        self._validation = RunValidation(trainer, loop_of(node))
         self._replayed = ReplayedEpochs(trainer)
         self._divided = divide_fit(trainer, loop_of(node))
         self._average.warn_if_idle(self._length.run_epochs)
@@ -141,23 +148,26 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._average.begin_statistics_epoch()
         elif self.node is not None and trainer.fit_loop._combined_loader is not self._assigned:
             self._assign(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
+        if self._validation is not None:
+            self._validation.begin_epoch()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        if self._val_check_batch is not None:
-            trainer.val_check_batch, self._val_check_batch = self._val_check_batch, None
+        self._give_interval_back()
         if self._average is not None and not self._average.in_statistics_epoch:
+            self._memory.correct_count(is_over=self._length.is_over)
             over = self._length.stop_if_over()
             self._length.show(goes_on=not over)
             self._average.epoch_ended(run_is_over=over)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        self._give_interval_back()
         if self._average is not None and self._average.in_statistics_epoch:
             self._average.batch_began()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
         """Log the loss, and end training if the run ends or this node leaves it."""
         node = self.node
-        if node is None or self._replayed is None or self._ending is None:
+        if node is None or self._replayed is None or self._ending is None or self._validation is None:
             return
         if self._has_trained:
             node.leave_if_told()
@@ -171,14 +181,17 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
         if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": _whole_loss(trainer, loss)})
+        self._memory.correct_count(is_over=self._length.is_over)
         self._length.measure_steps()
         self._length.catch_up()
         self._length.show()
         self._end_epoch_with_pass(trainer, node)
+        self._validation.after_batch()
         node.leave_if_told()  # before a validation that would delay that
         self._length.stop_if_over()
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        self._give_interval_back()
         if self.node is not None and not self.node.should_stop:
             self._evaluating.enter_context(noticed_pause(self.node, "validation"))
 
@@ -205,6 +218,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._evaluating.close()
+        self._give_interval_back()
         self._end_replay()
         if self._average is not None:
             self._average.close()
@@ -224,6 +238,10 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
         del loader
         return join(options.pop("model", model), optimizers, **options)
+
+    def _give_interval_back(self) -> None:
+        if self._validation is not None:
+            self._validation.give_back()
 
     def _end_replay(self) -> None:
         if self._replayed is not None:
@@ -249,7 +267,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             assign_loader(loader, loop_of(node), lenient=True)
         if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's
             loop.max_batches = math.inf
-            if trainer.val_check_interval == 1.0:
+            if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1.0:
                 trainer.val_check_batch = math.inf
         iter(loop._data_fetcher)
 
@@ -263,8 +281,6 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             return
         epoch.batch_progress.is_last_batch = True
         epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)
-        if isinstance(trainer.val_check_interval, float):
-            self._val_check_batch, trainer.val_check_batch = trainer.val_check_batch, math.inf
 
 
 def _check_internals(trainer: Any, *, load_best: bool) -> None:
@@ -273,7 +289,7 @@ def _check_internals(trainer: Any, *, load_best: bool) -> None:
     if callbacks_of(trainer, "EarlyStopping"):
         needed.append(first_lacking(trainer, "fit_loop._can_stop_early"))
     if not trainer.lightning_module.automatic_optimization:
-        needed.append(first_lacking(trainer, "fit_loop.epoch_loop._batches_that_stepped"))
+        needed.append(first_lacking(trainer, "fit_loop.epoch_loop.manual_optimization.optim_step_progress.total"))
     of_swa = "_max_epochs", "_latest_update_epoch", "_model_contains_batch_norm"
     needed += [first_lacking(averaging, *of_swa) for averaging in callbacks_of(trainer, "StochasticWeightAveraging")]
     if load_best:

@@ -34,6 +34,8 @@ class RunLength:
         step_samples: the samples in a full step of this node.
         dataset_size: the samples in an epoch of the loader; None if not known.
         """
+        self.head_start = 0
+        """See `StepCount.head_start`."""
         self._trainer = trainer
         self._node = node
         self._loop = loop_of(node)
@@ -86,10 +88,14 @@ class RunLength:
                     steps = math.ceil(self._most_steps / counted)
                     self._limit = self._limit_of(steps, f"max_steps={self._most_steps}", by_steps=True)
 
+    def is_over(self) -> bool:
+        """Return whether the run has ended or has reached the Trainer's limit, or this node leaves the run."""
+        return self._node.should_stop or self._limit.reached
+
     def stop_if_over(self) -> bool:
         """Stop the Trainer if the run has ended or has reached the Trainer's limit; return whether that is the case."""
         self._limit.warn_if_below_target()
-        if over := self._node.should_stop or self._limit.reached:
+        if over := self.is_over():
             loop = self._trainer.fit_loop
             self._trainer.should_stop = True
             loop.epoch_loop.min_steps, loop.min_epochs = None, 0  # Lightning would make no-op steps up to these
@@ -108,9 +114,8 @@ class RunLength:
             return
         if self._most_steps > 0:
             ahead = max(left, 2) * len(self._trainer.optimizers)  # Lightning counts the steps of each
-            loop.epoch_loop.max_steps = min(
-                self._limit.own_steps(self._most_steps), loop.epoch_loop.global_step + ahead
-            )
+            limit = self._limit.own_steps(self._most_steps) + self.head_start * len(self._trainer.optimizers)
+            loop.epoch_loop.max_steps = min(limit, loop.epoch_loop.global_step + ahead)
         if self._most_epochs > 0 and (epochs := self._epochs()):
             loop.max_epochs = min(self._most_epochs, max(epochs.length, self._trainer.current_epoch + 1 + goes_on))
 

@@ -1,9 +1,10 @@
 """Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Three helpers adapt what
+The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Four helpers adapt what
 the Trainer would otherwise decide for one machine alone:
 
 - `DividedTrainer`, in `transformers_division`, gives each step only this node's part of its micro-batches.
+- `TrainerMemory`, in `transformers_memory`, keeps the count of steps, the history and the best score through a restart.
 - `EarlyStop` turns early stopping into a vote: the run ends when most of its nodes want to stop.
 - `RunParts` logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
 """
@@ -32,6 +33,7 @@ from adpsgd_node.integrations.common import (
 )
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.integrations.transformers_division import DividedTrainer, divide_trainer
+from adpsgd_node.integrations.transformers_memory import TrainerMemory
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
@@ -75,12 +77,13 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self.node: Node | None = None
         self._options = options
         self._evaluating = ExitStack()
+        self._unpatch = ExitStack()
         self._early_stop: EarlyStop | None = None
         self._divided: DividedTrainer | None = None
         self._keeps_best = False
         """Whether the script has set `load_best_model_at_end`, and `on_epoch_end` has hidden that from the Trainer."""
-        self._evaluated_at = self._saved_at = -1
-        """The Trainer's step at the last evaluation (`_evaluated_at`) and checkpoint (`_saved_at`); -1 if none."""
+        self._evaluated_at = -1
+        """The Trainer's step at the last evaluation; -1 if it has made none."""
         self._callbacks: list[Any] = []
         """All callbacks of the Trainer."""
         self._epochs = self._epochs_left = 0
@@ -95,6 +98,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run, and make data, schedule and the Trainer's end those of the run."""
         if self.node is not None:
             self.node.detach()
+        self._unpatch.close()
         self._stop_dividing()
         optimizer, loader = given["optimizer"], given["train_dataloader"]
         options = {
@@ -116,12 +120,19 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._limit = ScriptLimit(
             loop, state.max_steps, setting, by_steps=args.max_steps > 0, most_samples=self._most_samples(state)
         )
+        begins_run_at_checkpoint = state.global_step > 0 and not loop.progress().samples
+        loop.driver.begin_at(loop.steps.samples_at(state.global_step))
+        # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
+        self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
+        trainer = next((one for one in callers() if isinstance(one, Trainer)), None)
+        self._memory = TrainerMemory(trainer, state, loop, self)
+        self._unpatch.callback(self._memory.close)
         self._own_best = OwnBestWarning(
             loop,
             f"metric_for_best_model={args.metric_for_best_model!r}",
             "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
+            remembers=self._memory.knows_best or begins_run_at_checkpoint,
         )
-        loop.driver.begin_at(loop.steps.samples_at(state.global_step))
         self._limit.warn_if_below_target()
         self._step_samples = options["batch_size"] * args.world_size
         self._most_steps = state.max_steps
@@ -132,9 +143,6 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._first_samples = progress.samples
         self._own_steps = OwnSteps(self._step_samples, node.step, progress)
         self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
-        # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
-        self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
-        trainer = next((one for one in callers() if isinstance(one, Trainer)), None)
         self._divided = divide_trainer(trainer, loop, self.on_step_end)
         self._show_length(state)
         control.should_training_stop = self._is_over()
@@ -152,12 +160,14 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """End training if the run ends or this node leaves it; otherwise update the length that is shown."""
         if self.node is None:
             return
+        self._memory.correct_count(is_over=self._is_over)
         self.node.leave_if_told()
         state.epoch = self._loop.progress().epoch or state.epoch
         self._limit.warn_if_below_target()
         if self._parts is not None:
             self._parts.update(args, state, control, self._over(state))
         self._skip_if_replayed(control)
+        self._memory.withhold(args, control)
         if self._is_over():
             control.should_training_stop = True
             self._set_length(state, state.global_step)
@@ -175,11 +185,14 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             for summary in (logs, *state.log_history[-1:]):  # `train()` returns the first, and files store the second
                 summary.update({name: round(speed, 3) for name, speed in speeds.items()})
         self.node.log(**numbers(logs))
+        self._loop.memory.is_due = True  # the history has grown
 
     def on_save(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Warn if Trainer keeps a best checkpoint that is not the run's best."""
-        self._saved_at = state.global_step
-        if self.node is None or state.best_model_checkpoint is None or args.load_best_model_at_end or self._keeps_best:
+        """Note the checkpoint, and warn if Trainer keeps a best one that is not the run's best."""
+        if self.node is None:
+            return
+        self._memory.saved()
+        if state.best_model_checkpoint is None or args.load_best_model_at_end or self._keeps_best:
             return
         # A plateau scheduler needs `metric_for_best_model` too, so it does not show that a best checkpoint is wanted.
         if args.save_strategy == "best" or args.lr_scheduler_type not in ("reduce_lr_on_plateau", "greedy"):
@@ -215,6 +228,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             args.load_best_model_at_end, self._keeps_best = False, True
         self._early_stop_over()
         self._skip_if_replayed(control)
+        self._memory.correct_count(is_over=self._is_over)
+        self._memory.withhold(args, control)
         self._epochs_left -= 1
         if self._is_over():
             self._request_last_checkpoint(args, state, control)
@@ -224,6 +239,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Finish the node, and save the tokenizer or processor beside the model."""
         self._evaluating.close()
+        self._unpatch.close()
         self._stop_dividing()
         if self._keeps_best:
             args.load_best_model_at_end, self._keeps_best = True, False
@@ -287,7 +303,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._set_length(state, state.global_step)
         last = type(control)()
         DefaultFlowCallback().on_step_end(args, state, last)
-        control.should_save |= last.should_save and self._saved_at != state.global_step
+        control.should_save |= last.should_save and self._memory.saved_at < state.global_step
         control.should_evaluate |= last.should_evaluate and self._evaluated_at != state.global_step
         control.should_training_stop = True
         state.max_steps = self._most_steps
@@ -310,7 +326,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
     def _over(self, state: Any) -> float:
         """Return the completed fraction of the training, which ends with the run or at the user's own limit."""
-        return float(max(self._limit.progress().fraction, state.global_step / self._limit.own_steps(self._most_steps)))
+        steps = state.global_step - self._memory.count.head_start
+        return float(max(self._limit.progress().fraction, steps / self._limit.own_steps(self._most_steps)))
 
     def _show_length(self, state: Any) -> None:
         """Estimate the length that progress bars and logs show, in steps of this node.
@@ -319,8 +336,12 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """
         assert self.node is not None, "it has joined"
         left = self._own_steps.left(self.node.step, self._limit.progress())
-        if left is not None:
-            self._set_length(state, min(self._limit.own_steps(self._most_steps), state.global_step + max(left, 2)))
+        if left is None:
+            return
+        limit = self._limit.own_steps(self._most_steps) + self._memory.count.head_start
+        if self._memory.count.is_held:  # Trainer counts a no-op step, and may stop, before this callback takes it back
+            limit = max(limit, state.global_step + 2)
+        self._set_length(state, min(limit, state.global_step + max(left, 2)))
 
     def _set_length(self, state: Any, steps: int) -> None:
         """Set `state.max_steps`, and the total of the progress bars, which read that value only when they open."""

@@ -472,7 +472,7 @@ class ScriptMemory:
         self._report_problems()
 
     def follow_trainer(self, capture: Callable[[], list[Value]]) -> Snapshot | None:
-        """Keep the values of a Trainer's callbacks, and return their snapshot if the caller is to restore it."""
+        """Keep the values of a Trainer's callbacks, and return those to restore: after an edit, no best score."""
         self._of_trainer = capture
         if self._phase is not Phase.REPEATING or self._files is None:
             return None
@@ -483,6 +483,7 @@ class ScriptMemory:
             return snapshot
         if self._host.point().progress:
             self.warn_of_best(snapshot, EDITED)
+            return replace(snapshot, values=[value for value in snapshot.values if not value.is_of_best])
         return None
 
     # Ending

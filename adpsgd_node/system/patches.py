@@ -99,6 +99,11 @@ class Patch(enum.Enum):
         "`Trainer.set_initial_training_values` of Transformers",
         "let a Trainer with `max_steps` train until the run ends",
     )
+    REPEATED_LOGS = (
+        Scope.ALL,
+        "`on_log` of the callback handler of Transformers, after a kill",
+        "keep steps that are trained a second time out of the trackers",
+    )
     EARLY_STOPPING = (
         Scope.ALL,
         "`should_training_stop` of Transformers, and `on_train_epoch_end` and `on_validation_end` of EarlyStopping",

@@ -1,0 +1,152 @@
+"""Give a restarted Trainer of Transformers its count of steps, its history, its best score and its patience."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from transformers.trainer_callback import EarlyStoppingCallback, PrinterCallback, ProgressCallback
+
+from adpsgd_node.integrations.step_count import StepCount, stored_data
+from adpsgd_node.resume.snapshot import MAX_FILE_BYTES, Value
+from adpsgd_node.source.loop_data import Role
+from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.loop import Loop
+
+MAX_HISTORY_BYTES = MAX_FILE_BYTES // 4
+"""Most of `log_history` that is kept, as JSON: about 100,000 entries. The oldest are left out."""
+
+_SAVED_AT = ["transformers", "saved_at"]
+_HISTORY = ["transformers", "log_history"]
+_TOTALS = ["transformers", "totals"]
+_BEST = ["transformers", "best"]
+_PATIENCE = ["transformers", "patience"]
+
+_OF_TOTALS = ("total_flos", "num_input_tokens_seen")
+_OF_BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
+_ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
+"""The steps from which a Trainer averages its loss. Early versions lack the second."""
+
+
+class TrainerMemory:
+    """Restores the state of one Trainer, and keeps it from here on."""
+
+    def __init__(self, trainer: Any, state: Any, loop: Loop, own_callback: Any) -> None:
+        """trainer: None if another loop calls the callback."""
+        self.count = StepCount(loop)
+        self.saved_at = -1
+        """The step of the Trainer's last checkpoint; -1 if it has none."""
+        self.knows_best = False
+        """Whether the Trainer gets the best score of an earlier start."""
+        self._trainer = trainer
+        self._state = state
+        self._loop = loop
+        self._unmute = ExitStack()
+        callbacks = [] if trainer is None else trainer.callback_handler.callbacks
+        self._stoppers = [callback for callback in callbacks if isinstance(callback, EarlyStoppingCallback)]
+        self._snapshot = loop.memory.follow_trainer(self._capture)
+
+        saved_at = stored_data(self._snapshot, _SAVED_AT, -1)
+        has_loaded_last_checkpoint = state.global_step > 0 and state.global_step >= saved_at
+        if trainer is None or has_loaded_last_checkpoint:
+            return
+        self.saved_at = saved_at
+        self.knows_best = self._snapshot is not None and bool(loop.decide(self._has_best))
+        self._set_count(self.count.resume(self._snapshot))
+        if self.count.is_repeating:
+            self._mute_trackers(own_callback)
+        else:
+            self._restore()
+
+    def correct_count(self, *, is_over: Callable[[], bool]) -> None:
+        """Correct the count after a step or an epoch. Once it has passed the stored one, restore the rest."""
+        was_repeating = self.count.is_repeating
+        self._set_count(self.count.correct(self._state.global_step, is_over=is_over))
+        if was_repeating and not self.count.is_repeating:
+            self.close()
+            self._restore()
+
+    def withhold(self, args: Any, control: Any) -> None:
+        """Keep the Trainer from doing again what an earlier start has done at the present count."""
+        if self.count.is_held:
+            control.should_log = control.should_evaluate = control.should_save = False
+        elif self.count.is_repeating:
+            # Evaluations go on, as a plateau scheduler has gone back with the model, unless they lead to a checkpoint.
+            control.should_save = False
+            if args.save_strategy == "best":
+                control.should_evaluate = False
+
+    def saved(self) -> None:
+        """Note a checkpoint, so that not even a kill lets a later start use its number."""
+        self.saved_at = self._state.global_step
+        self._loop.memory.remember(always=True)
+
+    def close(self) -> None:
+        """Let the trackers have the Trainer's logs again."""
+        self._unmute.close()
+
+    def _set_count(self, count: int) -> None:
+        if not (change := count - self._state.global_step):
+            return
+        self._state.global_step = count
+        for name in _ORIGINS:
+            if hasattr(self._trainer, name):
+                setattr(self._trainer, name, getattr(self._trainer, name) + change)
+
+    def _mute_trackers(self, own_callback: Any) -> None:
+        """Show the logs only on the console and to the node. A curve in TensorBoard would otherwise fold back."""
+        handler = self._trainer.callback_handler
+        console = copy.copy(handler)
+        shown = PrinterCallback, ProgressCallback, type(own_callback)
+        console.callbacks = [callback for callback in handler.callbacks if isinstance(callback, shown)]
+        Patch.REPEATED_LOGS.put(handler, "on_log", console.on_log)
+        self._unmute.callback(delattr, handler, "on_log")
+
+    def _has_best(self) -> bool:
+        """Return whether there is a best score, and the checkpoint that goes with it still exists."""
+        best = self._stored(_BEST, {})
+        checkpoint = best.get("best_model_checkpoint")
+        return bool(best) and (checkpoint is None or os.path.isdir(checkpoint))
+
+    def _restore(self) -> None:
+        state = self._state
+        state.log_history = self._stored(_HISTORY, state.log_history)
+        vars(state).update(self._stored(_TOTALS, {}))
+        self._trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen  # for the tokens per second
+        # Without the earlier best, forget that of repeated steps, too: it has no checkpoint.
+        vars(state).update(self._stored(_BEST, {}) if self.knows_best else dict.fromkeys(self._fields(_OF_BEST)))
+        if self.knows_best:
+            for stopper, waited in zip(self._stoppers, self._stored(_PATIENCE, []), strict=False):
+                stopper.early_stopping_patience_counter = waited
+
+    def _stored(self, place: list[str], default: Any) -> Any:
+        text = stored_data(self._snapshot, place)
+        return default if text is None else json.loads(text)
+
+    def _capture(self) -> list[Value]:
+        if self.count.is_repeating and self._snapshot is not None:
+            return self._snapshot.values
+        history = self._state.log_history
+        while len(history_text := _as_json(history)) > MAX_HISTORY_BYTES:
+            history = history[len(history) // 4 + 1 :]
+        waited = [stopper.early_stopping_patience_counter for stopper in self._stoppers]
+        return [
+            self.count.capture(self._state.global_step),
+            Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
+            Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
+            Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),
+            Value(place=_BEST, role=Role.DECIDED.value, data=_as_json(self._fields(_OF_BEST))),
+            Value(place=_PATIENCE, role=Role.DECIDED.value, data=_as_json(waited)),
+        ]
+
+    def _fields(self, names: tuple[str, ...]) -> dict[str, Any]:
+        return {name: value for name, value in vars(self._state).items() if name in names}
+
+
+def _as_json(data: Any) -> str:
+    """Return data as JSON. A Trainer that never saves may have logged anything, such as tensors or images."""
+    return json.dumps(data, skipkeys=True, default=lambda value: value.tolist() if hasattr(value, "tolist") else None)
