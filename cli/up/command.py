@@ -14,13 +14,14 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, NamedTuple
 from warnings import catch_warnings
 
 import typer
 
+from adpsgd_cli.up.script_source import source_of, with_imports
 from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.next_commands import again_command, as_options, child_variables
@@ -56,10 +57,6 @@ TokenFile = Annotated[
     ),
 ]
 
-MAX_SOURCE_BYTES = 1 << 20
-MAX_IMPORTS = 200
-_IMPORT = re.compile(r"^[ \t]*(?:from|import)[ \t]+(\w[\w.]*)", re.MULTILINE)
-
 _FLAG_DERIVING_PARSERS = re.compile(
     r"\b(HfArgumentParser|TrlParser|LightningCLI|typer|tyro|fire|jsonargparse|simple_parsing|pydantic_settings|draccus|absl)\b"
 )
@@ -79,43 +76,45 @@ def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) 
     path = script_file(command)
     if path is not None and entry_point(str(path)):
         return []  # the file of an installed command does not show which options the command knows
-    source = "" if path is None else _with_imports(path)
-    start = 2 if command[:1] == ("-m",) else 1  # index of the script's first argument
-    own, moved = _sort(command[start:], source, more)
-    if not moved:
+    is_module = command[:1] == ("-m",)
+    start = 2 if is_module else 1  # index of the script's first argument
+    arguments = command[start:]
+    words = sys.argv[1:]
+    before = words[1 : len(words) - len(arguments) - 1]  # the options typed before the script
+    given_to_node = {word.partition("=")[0] for word in before}
+    options = [(flag, typed) for flag, typed in _node_options(arguments, more) if flag not in given_to_node]
+    if not options:
         return []
-    words, script = sys.argv[1:], command[start - 1]
-    before = words[1 : len(words) - len(command[start:]) - 1]  # the options typed before the script
+    script = command[start - 1]
+    is_own_module = is_module and script not in LAUNCHERS.values()
+    source = "" if path is None else with_imports(path, script.partition(".")[0] if is_own_module else "")
+    unknown = [word for flag, typed in options if not _takes(source, flag) for word in typed]
+    if not unknown:
+        return []
     if (shown := without_option("--join", before)) != before:  # its value may be the token itself
         before = ["--join", "TOKEN_OR_FILE", *shown]
-    better = shell_join(["adpsgd-node", *words[:1], *moved, *before, script, *own])
+    # The script keeps its arguments. A library may parse them, and the script would then train with a default instead.
+    better = shell_join(["adpsgd-node", *words[:1], *unknown, *before, script, *arguments])
     return [
-        f"options after the script go to the script, but {script} does not seem to know {shlex.join(moved)}. "
-        f"To set this for the node, type: {better}"
+        f"options after the script go to the script, but {script} does not seem to know {shlex.join(unknown)}. "
+        "If the script rejects that, move it before the script. To give it to both the node and the script, type: "
+        f"{better}"
     ]
 
 
-def _sort(arguments: Sequence[str], source: str, more: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split a script's arguments into its own, and options of `up` that its source does not mention."""
+def _node_options(arguments: Sequence[str], more: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
+    """Yield each option of `up` among a script's arguments: its flag, and its words as they were typed."""
     takes_value = {setting.flag: not setting.is_switch for setting in settings(NodeConfig) if not setting.retired}
     takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True, "--invite": False, "--fresh": False}
     takes_value |= {"--detach": False}
     takes_value |= dict.fromkeys(more, True)
-    own: list[str] = []
-    moved: list[str] = []
     words = list(arguments)
-    while words:
+    while words and words[0] != "--":
         word = words.pop(0)
         flag, equals, _ = word.partition("=")
-        if word == "--":
-            return [*own, word, *words], moved
-        if flag not in takes_value or _takes(source, flag):
-            own.append(word)
-            continue
-        moved.append(word)
-        if takes_value[flag] and not equals and words and not words[0].startswith("--"):
-            moved.append(words.pop(0))
-    return own, moved
+        if flag in takes_value:
+            value_follows = takes_value[flag] and not equals and words and not words[0].startswith("--")
+            yield flag, [word, words.pop(0)] if value_follows else [word]
 
 
 def _takes(source: str, flag: str) -> bool:
@@ -127,22 +126,6 @@ def _takes(source: str, flag: str) -> bool:
     if re.search(rf"--{name}\b", source):
         return True
     return bool(re.search(rf"\b{name}\b", source) and _FLAG_DERIVING_PARSERS.search(source))
-
-
-def _with_imports(script: Path) -> str:
-    """Return a script's source, and that of the modules in its folder that it imports, as one may have the parser."""
-    source = _source(script)
-    modules = dict.fromkeys(name.replace(".", "/") for name in _IMPORT.findall(source))
-    return "\n".join([source, *(_source(script.parent / f"{name}.py") for name in list(modules)[:MAX_IMPORTS])])
-
-
-def _source(path: Path) -> str:
-    """Return the beginning of a script's source; empty if it cannot be read."""
-    try:
-        with path.open("rb") as file:
-            return file.read(MAX_SOURCE_BYTES).decode(errors="replace")
-    except OSError:
-        return ""
 
 
 def with_ranks(command: Sequence[str], ranks: str) -> tuple[str, ...]:
@@ -396,7 +379,7 @@ def _is_other_language(path: Path) -> bool:
 
     Neither suffices: pip writes commands that a shell and Python can both run, and a script may have a syntax error.
     """
-    source = _source(path)
+    source = source_of(path)
     if path.suffix == ".py" or not (path.suffix in (".sh", ".bash", ".slurm", ".sbatch") or _SHELL.match(source)):
         return False
     try:

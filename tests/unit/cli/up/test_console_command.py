@@ -93,11 +93,38 @@ def test_options_of_an_installed_command_are_not_taken_for_those_of_up(install) 
 
 
 @pytest.mark.parametrize("switch", ["--invite", "--fresh", "--adascale"])
-def test_a_switch_after_the_script_is_moved_without_the_word_behind_it(tmp_path, monkeypatch, switch: str) -> None:
+def test_a_switch_after_the_script_is_advised_for_both_and_then_accepted(tmp_path, monkeypatch, switch: str) -> None:
     (script := tmp_path / "train.py").write_text("print()")
     monkeypatch.setattr("sys.argv", ["adpsgd-node", "up", str(script), switch, "data"])
     (warning,) = misplaced_option_warnings((str(script), switch, "data"))
-    assert warning.endswith(f"adpsgd-node up {switch} {script} data")
+    assert warning.endswith(f"adpsgd-node up {switch} {script} {switch} data")
+    monkeypatch.setattr("sys.argv", ["adpsgd-node", "up", switch, str(script), switch, "data"])
+    assert misplaced_option_warnings((str(script), switch, "data")) == []
+
+
+@pytest.mark.parametrize("folder", [".", "site-packages"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "from lab.flags import parse",
+        "from lab import (\n    other,  # a comment\n    flags as f,\n)",
+        "import os, lab.flags",
+        "from ..flags import *",
+        "from .. import flags",
+        "def main():\n    from .setup import parse",
+    ],
+)
+def test_the_parser_of_a_module_is_found_anywhere_in_its_package(tmp_path, monkeypatch, folder: str, line: str) -> None:
+    root = tmp_path / folder
+    (root / "lab/jobs/setup").mkdir(parents=True)
+    (root / "lab/flags.py").write_text("parser.add_argument('--epochs')")
+    (root / "lab/unused.py").write_text("parser.add_argument('--seeds')")
+    (root / "lab/jobs/setup/__init__.py").write_text("import lab.jobs.fit\nfrom lab.flags import parse")
+    (root / "lab/jobs/fit.py").write_text(line)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    assert misplaced_option_warnings(("-m", "lab.jobs.fit", "--epochs", "3")) == []
+    assert misplaced_option_warnings(("-m", "lab.jobs.fit", "--seeds", "a")) != []
 
 
 @pytest.mark.parametrize("line", ["import tools.options", "from tools.options import parse"])
