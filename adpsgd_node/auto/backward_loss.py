@@ -66,8 +66,10 @@ class BackwardLoss:
         if gradients is not None:
             return
         for one in tensors if type(tensors) in (list, tuple) else [tensors]:
-            if type(one) is Tensor and one.numel() == 1 and not one.is_meta:
-                loss = getattr(one, _UNSCALED, one)
+            loss: Any = getattr(one, _UNSCALED, one)
+            if type(loss) is not Tensor:
+                loss = _without_subclass(loss)
+            if loss is not None and loss.numel() == 1 and not loss.is_meta:
                 if weight != 1:
                     loss = loss.detach() * weight
                 if loss.is_cpu and self._of_step is None:
@@ -93,6 +95,16 @@ class BackwardLoss:
         mean = self._total / self._steps
         self._total, self._steps, self._read_at = 0.0, 0, time.monotonic()
         return mean
+
+
+def _without_subclass(loss: object) -> Tensor | None:
+    """Return the plain tensor behind a subclass that only adds metadata, as those of MONAI and fastai do; else None.
+
+    A subclass with a dispatch of its own, such as `DTensor`, may hold a part of the value, or wait for other ranks.
+    """
+    if not isinstance(loss, Tensor) or type(loss).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        return None
+    return Tensor.as_subclass(loss, Tensor).detach()
 
 
 def _sum(total: float | Tensor | None, part: float | Tensor) -> float | Tensor:

@@ -31,6 +31,22 @@ def test_accumulated_parts_add_up_and_later_steps_are_read_together(loss: Backwa
     assert (loss.read(), loss.read()) == (1.5, None)
 
 
+def test_a_loss_of_a_subclass_is_read_without_its_scale_and_without_the_subclass(loss: BackwardLoss) -> None:
+    calls = []
+
+    class WithMetadata(torch.Tensor):
+        @classmethod
+        def __torch_function__(cls, function, *given):
+            calls.append(function)
+            return super().__torch_function__(function, *given)
+
+    value = torch.tensor(2.0).as_subclass(WithMetadata)
+    scaled = torch.amp.GradScaler("cpu").scale(value)
+    calls.clear()
+    loss.backward([value, scaled], None)
+    assert (step(loss), calls) == (4.0, [])
+
+
 def test_a_no_op_step_and_what_is_no_scalar_loss_are_left_out(loss: BackwardLoss) -> None:
     assert step(loss, 100.0, counts=False) is None
     loss.backward(torch.ones(3), None)
