@@ -250,10 +250,13 @@ def is_repeated() -> bool:
     return REPEATED_VARIABLE in os.environ
 
 
-def script_folder(environ: Mapping[str, str] | None = None) -> Path | None:
-    """Return the folder of `SCRIPT_FOLDER_VARIABLE`; None unless a node has started this process as its rank 0."""
+def script_folder(environ: Mapping[str, str] | None = None, *, any_rank: bool = False) -> Path | None:
+    """Return the folder of `SCRIPT_FOLDER_VARIABLE`; None unless a node has started this process.
+
+    any_rank: whether ranks other than 0 get the folder, too.
+    """
     text = (os.environ if environ is None else environ).get(SCRIPT_FOLDER_VARIABLE)
-    return Path(text) if text and not launched_rank(environ)[0] else None
+    return Path(text) if text and (any_rank or not launched_rank(environ)[0]) else None
 
 
 def is_launched(environ: Mapping[str, str] | None = None) -> bool:

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError, SchemaMismatchError
+from adpsgd_node.source.outer_loops import Calls, present_calls
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.inventory import plain_model
@@ -31,6 +32,7 @@ _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 _created: weakref.WeakKeyDictionary[Optimizer, list[weakref.ref[torch.Tensor]]] = weakref.WeakKeyDictionary()
 """The script's optimizers, the oldest first, each with the parameters that required a gradient at its creation."""
+_origins: weakref.WeakKeyDictionary[Optimizer, Calls] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +206,17 @@ def _tensors(choice: Choice) -> tuple[list[str], tuple[str, ...]]:
 def note_created(optimizer: Optimizer) -> None:
     """Record an optimizer that the script has just created."""
     _created[optimizer] = [weakref.ref(one) for one in parameters_of(optimizer) if one.requires_grad]
+    _origins[optimizer] = present_calls()
+
+
+def creation_of(optimizer: Optimizer) -> Calls:
+    """Return the script's calls that have created an optimizer."""
+    return _origins.get(optimizer, ())
+
+
+def has_model(optimizer: Optimizer) -> bool:
+    """Return False for an optimizer of plain tensors, such as the inputs of an adversarial attack."""
+    return any(isinstance(tensor, nn.Parameter) for tensor in parameters_of(optimizer))
 
 
 def live_optimizers() -> list[Optimizer]:

@@ -16,8 +16,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
-import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -31,40 +29,60 @@ from torch.utils.data import DataLoader, IterableDataset
 from adpsgd_node.auto import children
 from adpsgd_node.auto.backward_loss import BackwardLoss
 from adpsgd_node.auto.batch_reader import READERS
-from adpsgd_node.auto.choice import choose, described, join_with, live_optimizers, note_created, parameters_of, stepping
+from adpsgd_node.auto.choice import (
+    choose,
+    creation_of,
+    described,
+    has_model,
+    join_with,
+    live_optimizers,
+    note_created,
+    parameters_of,
+    stepping,
+)
 from adpsgd_node.auto.counters import hooks
-from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
+from adpsgd_node.auto.counters.epochs import Reading
 from adpsgd_node.auto.counters.following import CounterDriver
+from adpsgd_node.auto.early_pass import EarlyPass
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.auto.saved_models import SAVED
-from adpsgd_node.auto.say import say
 from adpsgd_node.auto.second_model import SecondModel
+from adpsgd_node.auto.summary import Subject, Summary, subject_of
 from adpsgd_node.auto.summed_loss import SummedLoss
+from adpsgd_node.auto.training_pass import enclosing_pass, zipped_with
+from adpsgd_node.auto.trainings import Trainings
 from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.settings.auto_options import NO_COUNTER
-from adpsgd_node.source.loops import loops_around_pass
+from adpsgd_node.source import syntax
+from adpsgd_node.source.outer_loops import Calls, Repetition, present_calls, repetition_of_call, set_aside
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
-from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
-from adpsgd_node.trainer.data.prefetching import note_training, on_demand
-from adpsgd_node.trainer.data.sampler_epochs import unconsumed
+from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.data.prefetching import note_training
+from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.node import Node, before_load, finish_for, loop_of, note_loss, noticed_pause
-from adpsgd_node.trainer.ranks.rank import this_rank
+from adpsgd_node.trainer.node import (
+    Node,
+    before_load,
+    finish_for,
+    loop_of,
+    note_loss,
+    noticed_pause,
+    when_agreed,
+)
 from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
-from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.reporting.warning import log_decision, warn
 from adpsgd_node.trainer.weighted_backward import backward_with
 
 _disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
@@ -80,7 +98,7 @@ class ScriptWatch:
         self._left_to_framework = False
         """Whether a framework's Trainer has begun, so that a callback joins the run instead of this class."""
         self._run = ""
-        self._passes: list[weakref.ref[_EarlyPass]] = []
+        self._passes: list[weakref.ref[EarlyPass]] = []
         """The passes that have yielded a batch before the script joined, ordered by the time of their latest batch."""
         self._latest: tuple[DataLoader[Any], Iterate, int] | None = None
         """The `loader`, `iterate` and `handed` of the last of `_passes`, as the script may drop that iterator."""
@@ -100,6 +118,14 @@ class ScriptWatch:
         """The run's optimizers that have stepped before, and need no `_after_step` as long as the pass goes on."""
         self._second: SecondModel | None = None
         """Watches for training outside the run, once a plain loop or a Trainer has joined."""
+        self._loop: Loop | None = None
+        """The loop of a plain script or of a Trainer, once it has joined."""
+        self._trainings = Trainings()
+        self._origins: list[Calls] = []
+        """The calls that have created the run's optimizers, or started its Trainer."""
+        self._repetition = Repetition()
+        self._side_loaders: weakref.WeakSet[DataLoader[Any]] = weakref.WeakSet()
+        """The loaders that the script reads within its steps, as for noise. The nodes do not share them."""
 
     def install(self, run: str) -> None:
         """Patch torch, so that this object sees optimizers, passes, backward passes and steps.
@@ -114,6 +140,8 @@ class ScriptWatch:
             create(optimizer, *given, **named)
             note_created(optimizer)
             note_training()
+            if not self._left_to_framework and not children.is_fork() and has_model(optimizer):
+                self._training_begins(creation_of(optimizer))
             if self._node is not None and self._second is not None and not children.is_fork():
                 self._second.note_created(optimizer, lambda: self._finish(FinishReason.NEW_OPTIMIZER))
 
@@ -172,54 +200,67 @@ class ScriptWatch:
         """
         if self._waits and (named := [one for one in auto_options().counter if one != NO_COUNTER]):
             warn(f"--counter {named[0]} has no effect, as a Trainer follows the run by itself: leave the option out")
+        self._training_begins(calls := present_calls())
         self._left_to_framework = True
         children.stop_watching()
         if self._second is None:
-            return not has_joined() and not any(isinstance(one, kind) for one in callbacks)
+            self._origins = [calls]
+            self._repetition = repetition_of_call()
+            joins_itself = has_joined() or any(isinstance(callback, kind) for callback in callbacks)
+            return not joins_itself and not self._trainings.stays_outside
         # If the same Trainer trains again, it still has the callback that --auto has added.
         callbacks[:] = [one for one in callbacks if not type(one).__module__.startswith(f"{__package__}.")]
         if self._node is None:
             self._second.forget_optimizers()
+            self._release()
         return False
 
-    def framework_joined(self, node: Node, model: torch.nn.Module, optimizers: Sequence[Any]) -> None:
+    def framework_joined(self, node: Node, model: torch.nn.Module, optimizers: Sequence[Any], subject: Subject) -> None:
         """Note that the callback of a Trainer has joined the run with this model and these optimizers."""
-        self._second = SecondModel(node, model, plain_optimizers(optimizers))
+        self._watch_run(node, model, plain_optimizers(optimizers), subject)
+        self._trainings.joined(loop_of(node), self._origins, self._repetition)
+
+    def describe(self, model: torch.nn.Module, optimizers: Sequence[object], loader: object) -> Subject:
+        """Log and return what `--auto` has chosen to join with."""
+        subject = subject_of(model, optimizers, loader, self._repetition)
+        log_decision("the script joins the run", subject)
+        return subject
+
+    def _watch_run(self, node: Node, model: torch.nn.Module, optimizers: Sequence[Optimizer], subject: Subject) -> None:
+        """Begin what plain loops and Trainers have in common, once the script has joined."""
+        self._loop = loop_of(node)
+        self._second = SecondModel(node, model, optimizers)
         SAVED.watch(node, model)
+        when_agreed(node, lambda _: self._trainings.ended())
+        if self._loop.rank.index == 0:
+            self._loop.summarize = Summary(self._loop, subject).update
 
-    @staticmethod
-    def announce(model: object, optimizers: Sequence[object], loader: object) -> None:
-        """Print to stderr which model, optimizers and loader `--auto` has chosen."""
-        by = " and ".join(described(getattr(one, "optimizer", one)) for one in optimizers)
-        data = "the script's own batches" if loader is None else described(loader)
-        say(f"the run trains {described(model)} by {by} on {data}")
+    def _training_begins(self, calls: Calls) -> None:
+        """Note that the script creates an optimizer for a model, or starts a Trainer."""
+        if self._waits:
+            self._trainings.began(calls)
+        elif self._loop is not None:
+            self._trainings.began_later(calls)
+            if self._loop.driver.has_left_loop or calls in self._origins:
+                self._release()
 
-    def handed_out(self, early: _EarlyPass) -> None:
+    def _release(self) -> None:
+        """Let a later model train as under plain Python, if the node has finished."""
+        if self._loop is not None and self._loop.steps.detached:
+            self._loop.release()
+            SAVED.is_closed = True
+
+    def handed_out(self, early: EarlyPass) -> None:
         """Note that a pass has yielded a batch before the script joined."""
         self._passes = [one for one in self._passes if one() not in (None, early)] + [weakref.ref(early)]
         self._latest = early.loader, early.iterate, early.handed
 
-    def early_batches(self, loader: DataLoader[Any], iterate: Iterate) -> Iterator[Any]:
-        """Begin a pass before the script has joined, in the order of the run's first epoch.
-
-        The pass keeps the loader's own order if the data is a stream, if the sampler is empty or endless, or if the
-        node has several ranks among which the sampler does not divide the data.
-        """
-        rank = this_rank()
-        place, sampler = ALONE if rank is None else DataParallelRank(rank.number, rank.count), index_sampler(loader)
-        if isinstance(loader.dataset, IterableDataset) or length_of(sampler) == 0:
-            return iterate(loader)
-        order = order_of(loader, sampler, self._run, place)
-        keeps_order = order.endless or (place.count > 1 and not is_sharded(sampler, place.count))
-        if (indices := unconsumed(sampler) if keeps_order else order.whole(0)) is sampler:
-            return iterate(loader)
-        with indexed_by(loader, indices):
-            return iterate(loader)
-
     @property
     def _waits(self) -> bool:
         """Whether this object still has to join the run: nothing else has joined or will, and this is no fork."""
-        return self._node is None and not self._left_to_framework and not has_joined() and not children.is_fork()
+        if self._node is not None or self._left_to_framework or self._trainings.stays_outside:
+            return False
+        return not has_joined() and not children.is_fork()
 
     def begin_pass(self, loader: DataLoader[Any], iterate: Iterate, to_train: Iterate | None = None) -> Iterator[Any]:
         """Return the iterator for a pass that the script begins.
@@ -231,22 +272,31 @@ class ScriptWatch:
         to_train: if given, replaces `iterate` for a pass on which the script may train.
         """
         if self._waits and torch.is_grad_enabled():
-            return _EarlyPass(self, loader, to_train or iterate)
+            return EarlyPass(loader, to_train or iterate, self._run, self.handed_out)
         if self._node is None or self._second is None or children.is_fork():
             return iterate(loader)
-        if self._second.replaced:
+        if self._second.replaced or loader in self._side_loaders:
+            return _own_pass(loader, iterate)
+        if torch.is_grad_enabled() and self._second.begins_own_pass(finished=self._finished):
             return _own_pass(loader, iterate)
         if not torch.is_grad_enabled():
             self._finish_if_due(any_batches_left=True)
             self._mark_busy("evaluation")
-        # Scripts also make a new loader for each epoch, and a new data set for it.
-        alike = type(loader.dataset) is type(self._data) and length_of(loader.dataset) == length_of(self._data)
-        if vars(loader).get(_ASSIGNED) is None and not (alike and torch.is_grad_enabled()):
+        if vars(loader).get(_ASSIGNED) is None and not (torch.is_grad_enabled() and self._is_alike(loader.dataset)):
             if torch.is_grad_enabled():
                 loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
         batches = Batches(self._assigned(loader, to_train or iterate))
         return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches
+
+    def _is_alike(self, data: Any) -> bool:
+        """Return whether a data set may be the training data. Scripts also make a new one for each epoch."""
+        assert self._loop is not None, "the script has joined"
+        length, shape = length_of(data), self._loop.passes.shape
+        # The first pass may have had a `Subset` of the remaining rows, and an epoch may lack its last, short batch.
+        if isinstance(shape, RestOrder) and shape.size <= (length or 0) < shape.size + shape.batch:
+            self._data = data
+        return type(data) is type(self._data) and length == length_of(self._data)
 
     def _assigned(self, loader: DataLoader[Any], iterate: Iterate) -> AssignedLoader:
         """Return the object that makes a loader yield this node's part of the data; create it on first use."""
@@ -272,20 +322,24 @@ class ScriptWatch:
             gc.collect()  # optimizers and models that the script has replaced
             loop = self._join_run(stepping(live_optimizers()), None)
             loop.count_by_steps()
+            self._trainings.joined(loop, self._origins, self._repetition)
             self._follow_counters(loop, [])
 
-    def _join_run(self, optimizers: list[Optimizer], loader: DataLoader[Any] | None) -> Loop:
+    def _join_run(
+        self, optimizers: list[Optimizer], loader: DataLoader[Any] | None, around_pass: Sequence[syntax.Loop] = ()
+    ) -> Loop:
         """Join the run with the model that these optimizers train, and return the node's loop."""
         self._first_step.close()
         LOST.check()
         choice = choose(optimizers)
-        self.announce(choice.model, optimizers, loader)
+        self._origins = list(map(creation_of, optimizers))
+        self._repetition = set_aside(self._origins, around_pass)
+        subject = self.describe(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
         self._node, model = join_with(choice, optimizers)
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
-        self._second = SecondModel(self._node, model, optimizers)
-        SAVED.watch(self._node, model)
+        self._watch_run(self._node, model, optimizers, subject)
         self._summed.watch(optimizers[0])
         self._of_run += optimizers
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
@@ -303,23 +357,29 @@ class ScriptWatch:
         """Join the run after the first backward pass, and let the open pass go on with assigned batches."""
         assert self._latest is not None, "a loader has handed out a batch"
         gc.collect()  # optimizers and models that the script has replaced
-        (loader, iterate, handed), optimizers = self._latest, stepping(live_optimizers())
-        passes = [early for one in reversed(self._passes) if (early := one()) is not None]
-        # In `zip`, passes over other data of the same length go along with the first one, as in later epochs.
-        size, open_ = length_of(loader.dataset), dict[int, _EarlyPass]()
-        for early in passes:
-            if early.loader is loader or (
-                early.loader.dataset is not loader.dataset and length_of(early.loader.dataset) == size is not None
-            ):
-                open_.setdefault(id(early.loader), early)
-        zipped = sorted(open_.values(), key=lambda early: early.began)
+        optimizers = stepping(live_optimizers())
+        passes = [early for reference in reversed(self._passes) if (early := reference()) is not None]
+        loader, iterate, handed = self._latest
+        within_step: list[EarlyPass] = []
+        if (enclosing := enclosing_pass(passes)) is not None:
+            loader, iterate, handed = enclosing.loader, enclosing.iterate, enclosing.handed
+            within_step = passes[: passes.index(enclosing)]
+            passes.sort(key=lambda early: early is not enclosing)
+        reason = "has yielded the latest batch" if enclosing is None else "has its loop around the step"
+        log_decision(f"the training loader is the one that {reason}", [early.reading[:1] for early in passes])
+        zipped = zipped_with(loader, passes)
         if len(zipped) > 1:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
+        self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
-        loop = self._join_run(optimizers, loader)
-        self._data, loop.place.around_pass = loader.dataset, zipped[0].around if zipped else []
+        around_pass = zipped[0].around if zipped else []
+        loop = self._join_run(optimizers, loader, around_pass)
+        loop.place.around_pass = around_pass
+        self._data = loader.dataset
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
+        if len(zipped) <= 1:
+            self._keep_epoch_size(self._assigned(loader, iterate))
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed)
         for early in zipped:
@@ -329,9 +389,25 @@ class ScriptWatch:
                 early.rest = Batches(self._assigned(early.loader, early.iterate))
                 early.rest.go_along(rest, early.handed)
         loop.passes.backward()
+        self._trainings.joined(loop, self._origins, self._repetition)
         self._follow_counters(loop, zipped[0].reading if zipped else [])
         if loop.passes.current is not None:
             loop.driver.before_first_batch(loop.passes.current, at_join=True)
+
+    def _keep_epoch_size(self, assigned: AssignedLoader) -> None:
+        """Keep the size of the run's epochs if the script resumes with a loader of an epoch's remaining rows."""
+        loop = assigned.loop
+        has_resumed = loop.restored.by_script or loop.restored.saved_epochs is not None
+        if not has_resumed or not assigned.has_indices:
+            return
+        size = self._trainings.earlier_epoch_samples(loop.restored.edits)
+        # On a new machine, only a sampler that leaves out rows of the run's data set shows such a rest.
+        if size is None and length_of(assigned.loader.dataset) == loop.host.view.dataset_size:
+            size = loop.host.view.dataset_size
+        if size and assigned.order().size < size:
+            evidence = {"pass_samples": assigned.order().size, "epoch_samples": size}
+            log_decision("the first pass has only the rest of an epoch", evidence)
+            assigned.stand_for_epoch(size)
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""
@@ -354,6 +430,8 @@ class ScriptWatch:
         """Report the loss after a step of the run."""
         if self._is_busy:
             self._end_busy()
+        if self._trainings.has_later and not steps.no_op:
+            self._trainings.went_on()
         if self._summed.steps_left:
             self._summed.step()
         if (loss := self._loss.step(counts=not steps.no_op)) is not None:
@@ -370,6 +448,7 @@ class ScriptWatch:
             return
         if self._second.is_outside(optimizer):
             self._mark_busy("training a second model")
+            SAVED.is_closed |= self._finished and has_model(optimizer)
             return
         self._second.stepped(optimizer)
         self._end_busy()
@@ -381,6 +460,8 @@ class ScriptWatch:
             note_loss(self._node, loss, is_sum=self._summed.is_sum)
 
     def pass_ended(self) -> None:
+        assert self._loop is not None, "the script has joined"
+        self._trainings.resized(self._loop.epoch_samples)
         self._finish_if_due()
         self._mark_busy("the end of an epoch")
 
@@ -415,48 +496,6 @@ class ScriptWatch:
         self._finished = True
         self._of_run.clear()
         self._end_busy()
-
-
-class _EarlyPass:
-    """The iterator of a pass that begins before the script has joined."""
-
-    def __init__(self, watch: ScriptWatch, loader: DataLoader[Any], iterate: Iterate) -> None:
-        self.loader = loader
-        self.iterate = iterate
-        self.began = 0
-        """When the script asked for the first batch, by `time.monotonic_ns`."""
-        self.reading: Reading = []
-        """Where the script took the first batch."""
-        self.around = loops_around_pass()
-        self.handed = 0
-        """Number of batches that the pass has yielded before the script joined."""
-        self.rest: Batches | None = None
-        """Yields the further batches once this pass has turned out to be a training pass; None before."""
-        self._watch, self._thread = watch, threading.get_ident()
-        self._batches: Iterator[Any] | None = None
-
-    def __iter__(self) -> _EarlyPass:
-        return self
-
-    def __len__(self) -> int:
-        return len(self.loader)
-
-    def __next__(self) -> Any:
-        return on_demand(self._take)
-
-    def _take(self) -> Any:
-        if self.rest is not None:
-            self._batches = None  # ends the workers
-            return next(self.rest)
-        if self._batches is None:
-            self.began, self._batches = time.monotonic_ns(), self._watch.early_batches(self.loader, self.iterate)
-            self.reading = place_of_reading()
-            if self._thread != threading.get_ident():  # a prefetching thread has begun the pass
-                self.around = loops_around_pass()
-        batch = next(self._batches)
-        self.handed += 1
-        self._watch.handed_out(self)
-        return batch
 
 
 def _is_on_meta(tensors: Any) -> bool:

@@ -51,6 +51,8 @@ class SavedModels:
         self._agreed: AgreedWeights | None = None
         self._loaded_early = False
         """Whether the script has loaded other weights between its last step and the agreement."""
+        self.is_closed = False
+        """Whether the script has gone on to another model, for whose files the run's model is no substitute."""
         self._pid = self._elements = 0
         self._shapes: set[tuple[int, ...]] = set()
         self._models, self._others = deque[_Save](maxlen=MAX_FILES), deque[_Save](maxlen=MAX_FILES)
@@ -131,13 +133,13 @@ class SavedModels:
             return "the script has loaded other weights after its last step, which went into the final averaging"
         if last is not None and last.differs:
             return f"the script's last saved model, {last.path}, has other weights than the nodes have agreed on"
-        if self._agreed is not None and self._agreed.differ_from(self._model):
+        if self._agreed is not None and not self.is_closed and self._agreed.differ_from(self._model):
             return "the script has given its model other weights after the nodes agreed"
         return ""
 
     def _now(self, target: object) -> _Save | None:
         """Return the record of a save at this moment; None unless the script itself saves, after it has joined."""
-        if self._node is None or os.getpid() != self._pid or is_called_by_node():
+        if self._node is None or self.is_closed or os.getpid() != self._pid or is_called_by_node():
             return None
         from adpsgd_node.trainer.node import final_result
 

@@ -8,19 +8,26 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import MethodType
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from adpsgd_node.auto.choice import described, live_optimizers, parameters_of
+from adpsgd_node.auto.choice import described, has_model, live_optimizers, parameters_of
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.source.frames import running_frames
+from adpsgd_node.source.syntax import is_variable, walk
+from adpsgd_node.source.values import attributes_of
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.node import Node, add_remark
 from adpsgd_node.trainer.reporting.warning import warn
+
+MAX_PARTS = 256
+"""Most attributes or entries of one object that are searched for an optimizer."""
 
 _OWN_RUN = "To train it on all nodes, make it a script of its own with another --run"
 
@@ -43,6 +50,8 @@ class SecondModel:
         self._successors: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         """New optimizers that have parameters of the run's model."""
         self._ended_early = self._warned = False
+        self._was_visible = bool(_nearest_optimizers())
+        """Whether the script's variables have shown an optimizer during the run's first step."""
 
     @property
     def has_successor(self) -> bool:
@@ -52,6 +61,22 @@ class SecondModel:
     def is_outside(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer's steps do not belong to the run."""
         return optimizer not in self._known
+
+    def begins_own_pass(self, *, finished: bool) -> bool:
+        """Return whether the pass that begins is for an optimizer outside the run, as that of a later fold is.
+
+        Only the pass's first step could prove that, so the optimizers that the code around the pass uses decide.
+
+        finished: whether the node has finished.
+        """
+        others = [other for other in live_optimizers() if self.is_outside(other) and has_model(other)]
+        if not finished:  # a new optimizer for the run's model first finishes the node; see `note_created`
+            others = [other for other in others if other not in self._successors]
+        if not others:
+            return False
+        if self._was_visible and (nearest := _nearest_optimizers()):
+            return all(optimizer in others for optimizer in nearest)
+        return finished
 
     def forget_optimizers(self) -> None:
         """Count each further step as one outside the run, as a second Trainer may use the optimizer of the first."""
@@ -90,8 +115,7 @@ class SecondModel:
         optimizer, too.
         """
         if self.is_outside(optimizer):
-            # An optimizer of plain tensors, such as the inputs of an adversarial attack, trains no model.
-            if not self._warned and any(isinstance(one, nn.Parameter) for one in parameters_of(optimizer)):
+            if not self._warned and has_model(optimizer):
                 self._warn(
                     f"a second model is trained by {described(optimizer)}, outside the run: each node trains it alone "
                     f"on all the data. {_OWN_RUN}, or create all optimizers before the first backward pass"
@@ -129,6 +153,26 @@ class SecondModel:
             self._warned = True
             add_remark(self._node, remark)
             warn(message)
+
+
+def _nearest_optimizers() -> list[Optimizer]:
+    """Return the optimizers of the innermost running loop that uses any, or else those among the script's variables."""
+    frames = running_frames()
+    for running in frames:
+        for loop in reversed(running.loops):
+            if found := _optimizers_in(running.value(node) for node in walk(loop.body) if is_variable(node)):
+                return found
+    return _optimizers_in(value for running in frames for value in running.variables.values())
+
+
+def _optimizers_in(values: Iterable[object]) -> list[Optimizer]:
+    """Return the optimizers among these values, their attributes, and the entries of small containers."""
+    reached: set[int] = set()
+    for value in values:
+        parts: Any = value if type(value) in (list, tuple, dict) else attributes_of(value)
+        reached.add(id(value))
+        reached.update(map(id, itertools.islice(parts.values() if type(parts) is dict else parts, MAX_PARTS)))
+    return [optimizer for optimizer in live_optimizers() if id(optimizer) in reached and has_model(optimizer)]
 
 
 class _Layers:

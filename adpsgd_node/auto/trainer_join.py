@@ -32,9 +32,9 @@ def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader
     mark_unchanged(callback_lines(framework))
     choice = choose(optimizers, model)
     LOST.check()
-    WATCH.announce(choice.model, optimizers, loader)
+    subject = WATCH.describe(choice.model, optimizers, loader)
     node, joined = join_with(choice, optimizers, model, **options)
-    WATCH.framework_joined(node, joined, optimizers)
+    WATCH.framework_joined(node, joined, optimizers, subject)
     return node
 
 

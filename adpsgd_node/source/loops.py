@@ -149,10 +149,16 @@ def epoch_count(around_pass: Sequence[Loop], whole: int) -> EpochCount | None:
                 return found
             if (count := _read(loop, frame, has_pass=True)) and count.left and count.last_epoch == whole:
                 of_that_length = count
-            is_over_phases = isinstance(loop, ast.For) and type(frame.value(loop.target)) is str
-            if loop in around_pass and not is_over_phases:  # a round of an outer loop may have any number of passes
+            # A round of an outer loop may have any number of passes.
+            if loop in around_pass and not is_over_phases(loop, frame):
                 around_pass = ()
     return of_that_length
+
+
+def is_over_phases(loop: Loop, running: Running) -> bool:
+    """Return whether a running loop is like `for phase in ("train", "val"):`, as its variables are no mere numbers."""
+    values = map(running.value, variables(loop.target)) if isinstance(loop, ast.For) else ()
+    return any(type(value) in (str, bool) for value in values)
 
 
 def _counts_rounds(loop: Loop, counter: ast.expr, frame: Running) -> bool:

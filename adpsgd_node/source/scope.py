@@ -30,6 +30,9 @@ _OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
 }
 """For a comparison that mostly holds, the one that holds for the few values which the script waits for."""
 
+AROUND_TRAINING: set[ast.AST] = set()
+"""The loops and functions of which one round or call has the run's whole training; see `outer_loops`."""
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Test:
@@ -74,8 +77,9 @@ class Scope:
         self.exits = functools.cache(self._exits)
 
     def loops_at(self, line: int) -> list[Loop]:
-        """Return the loops whose header or body has this line, the outermost first."""
-        return [loop for loop in self.loops if loop.lineno <= line <= (loop.body[-1].end_lineno or 0)]
+        """Return the loops whose header or body has this line, the outermost first; none of `AROUND_TRAINING`."""
+        around = (loop for loop in self.loops if loop.lineno <= line <= (loop.body[-1].end_lineno or 0))
+        return [loop for loop in around if loop not in AROUND_TRAINING]
 
     def statement_at(self, line: int) -> ast.stmt:
         """Return the innermost statement that has this line."""

@@ -14,6 +14,7 @@ from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from adpsgd_node.source.frames import Running
+from adpsgd_node.source.scope import AROUND_TRAINING
 from adpsgd_node.source.syntax import SOURCES, Function, called_name, function_at, is_at_header, tree_of, walk
 from adpsgd_node.source.values import (
     UNKNOWN,
@@ -32,20 +33,26 @@ _COMPREHENSION = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 def trains_again(frames: Sequence[Running]) -> bool:
     """Return whether the script may train again after its outermost loop, as a second stage does.
 
+    A call of a function in `AROUND_TRAINING` does not count, as it creates a new optimizer.
+
     frames: the functions that are running during an optimizer step, the outermost first.
     """
     search = _Search(frames)
-    for running in frames:
+    for at, running in enumerate(frames):
         loops = running.loops
+        calls_stage = not loops and not any(inner.scope.node in AROUND_TRAINING for inner in frames[at + 1 :])
         search.callers.add(running.scope.node)
         if running.scope.file in SOURCES:
-            if not loops and any(_repeats_call(one, running.line) for one in walk([running.statement])):
+            if calls_stage and any(_repeats_call(one, running.line) for one in walk([running.statement])):
                 return True
             later = _following(running.scope.node.body, (loops[0].end_lineno or 0) if loops else running.line)
             returns = [one for one in walk(loops[:1]) if isinstance(one, ast.Return)]
             if search.trains([*later, *returns], running.variables, in_loop=False):
                 return True
-            if not loops and sum(search.is_running(one, running.variables) for one in _calls([running.statement])) > 1:
+            if (
+                calls_stage
+                and sum(search.is_running(one, running.variables) for one in _calls([running.statement])) > 1
+            ):
                 return True
         if loops:
             break
@@ -108,6 +115,8 @@ class _Search:
                 if any(map(is_optimizer, [owner, *given])) or (is_unknown and (has_backward or not given)):
                     return True
             for function, inner in _functions(call, namespace, self.callers):
+                if function in AROUND_TRAINING:
+                    continue
                 if function in self._running:
                     return True
                 classes = frozenset(value.of_class for value in (inner or {}).values() if type(value) is _Instance)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import linecache
+import os
 import re
 import warnings
 from collections.abc import Iterable, Iterator
@@ -60,6 +61,11 @@ def _functions_in(file: str) -> dict[tuple[str, int], Function | None]:
 def quoted(file: str, line: int) -> str:
     """Return the beginning of a source line, for a message."""
     return f"`{linecache.getline(file, line).strip()[:100]}`"
+
+
+def shown_place(file: str, line: int) -> str:
+    """Return `FILE:LINE` for a message, with the path from the working folder if the file lies below that."""
+    return f"{file.removeprefix(os.getcwd() + os.sep)}:{line}"
 
 
 def called_name(call: ast.Call) -> str:

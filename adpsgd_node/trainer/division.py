@@ -26,13 +26,19 @@ class Division:
         """The micro-batches of the step under way, as `next_step` has last returned them."""
         self.forced = 0
         """A part that replaces the daemon's choice, for tests; 0: none."""
+        self.why_whole = ""
+        """A sentence on why the steps stay whole, although the run would divide them; else empty."""
+        self.says_why = True
+        """False while the summary of `--auto` is yet to come, which has that sentence."""
         self._steps, self._header, self._view, self._wake = steps, header, view, wake
         header.accumulation = header.own_part = header.any_part = 0
 
     def decline(self, reason: str) -> None:
         """Keep the script's steps whole from here on, and say why, if the run would have divided them."""
         if self.is_on and not getattr(this_rank(), "number", 0):
-            inform(f"each node computes all micro-batches of its steps, instead of a part of them: {reason}")
+            self.why_whole = f"each node computes all micro-batches of its steps, instead of a part of them: {reason}"
+            if self.says_why:
+                inform(self.why_whole)
         if self.whole:
             self.offer(0)
 

@@ -37,6 +37,7 @@ from adpsgd_node.trainer.data.data_sums import read_sums
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
 from adpsgd_node.trainer.data.prefetching import note_training
+from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
@@ -141,6 +142,9 @@ class Loop:
         self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""
         self.listener: LoopListener | None = None
+        self.summarize: Callable[[bool], int] | None = None
+        """Updates the summary of `--auto`, given whether the loop is over; returns the steps until the next call."""
+        self._summary_step = 0
         self.check = StepCheck(self.steps, self.run, self.nodes, self.driver)
         self.step_was_of_pass = False
         """Whether the batches of the last step came from a pass that the nodes share."""
@@ -284,6 +288,10 @@ class Loop:
         """
         if not torch.is_grad_enabled() or (self.steps.detached and not self._finished):
             return None
+        rest = self.passes.shape
+        # If the next pass is as short as the supposed rest of an epoch, the data itself has shrunk.
+        if isinstance(rest, RestOrder) and order is not None and order.size in (rest.size, rest.rest_size):
+            self._expect(order)
         if order is not None and not self.passes.is_training_data(order.size):
             self.check.other_pass(order.size)
             return None
@@ -493,6 +501,8 @@ class Loop:
             self.listener.round_ended(self.steps)
         if self.driver.target_is_open:
             self.driver.update_target()
+        if self.summarize is not None and self.steps.tried >= self._summary_step:
+            self._summary_step = self.steps.tried + self.summarize(False)
 
     def remember(self, epoch: int | None = None) -> None:
         """Store the script's own data for a restart; see `ScriptMemory.remember`."""
@@ -503,6 +513,7 @@ class Loop:
         """Count what is left of the last pass. Raises `ConfigError` if the loop has ended in a skipped epoch."""
         evidence = {"epoch": self.passes.epoch, "own_steps": self.steps.made, "run": self.run()}
         log_decision(f"the node finishes, because {reason.value}", evidence)
+        self._end_summary()
         self.passes.finish()
         self.check.loop_ended()
         self.driver.loop_ended()
@@ -519,6 +530,7 @@ class Loop:
         finished: whether the model is the run's final one. If so, and the script has a loader, new hooks stay on the
             optimizers, which make further steps on that loader no-op steps.
         """
+        self._end_summary()
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
         self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
@@ -533,6 +545,17 @@ class Loop:
         else:
             for handle in self._handles:
                 handle.remove()
+
+    def release(self) -> None:
+        """Let the script's loaders and counters work as under plain Python, if the node has finished."""
+        if self._finished:
+            self._finished = False
+            self.driver.release()
+
+    def _end_summary(self) -> None:
+        if self.summarize is not None:
+            self.summarize(True)
+            self.summarize = None
 
     def _has_batch(self, drawing: Drawing) -> bool:
         """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""
@@ -628,10 +651,15 @@ class Loop:
         self.steps.add(samples)
         self.host.count(samples)
 
+    def _expect(self, order: Order) -> None:
+        """Make `order` that of the training's epochs."""
+        self.passes.expect(order)
+        if not self.steps.detached:
+            self.host.header.order_digest = order.digest
+
     def _begin_first_pass(self, order: Order, shown: int) -> None:
         """Put the loop at the epoch at which it begins. shown: the argument of the last call of `set_epoch`."""
-        self.host.header.order_digest = order.digest
-        self.passes.expect(order)
+        self._expect(order)
         self.rates.begin(replays=not self._jumps)
         self.driver.start(shown, jumps=self._jumps)
         if not math.isclose(self.training.dataset_size or order.size, order.size, rel_tol=0.01):

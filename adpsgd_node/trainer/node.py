@@ -135,7 +135,7 @@ class Node:
         self._agreed: Agreed | None = None
         """The daemon's description of the run's final model; None until the nodes' models agree."""
         self._result: Result | None = None
-        self._on_agreed: Callable[[bool], None] = lambda _: None
+        self._on_agreed: list[Callable[[bool], None]] = []
         self._attached = True
         self._released = False
         """Whether the model's tensors were moved out of the model buffer."""
@@ -410,7 +410,8 @@ class Node:
                 self._loop.finish(reason)
                 has_loaded = self._loads.has_other_weights()
                 self._result = self._finish()
-                self._on_agreed(has_loaded)
+                for agreed in self._on_agreed:
+                    agreed(has_loaded)
             finally:
                 if self._attached:
                     self._leave(TrainerState.FINISHED if self._result else TrainerState.NONE)
@@ -853,7 +854,7 @@ def before_load(node: Node, report_loss: Callable[[], None]) -> None:
 
 def when_agreed(node: Node, agreed: Callable[[bool], None]) -> None:
     """Call `agreed` once the script has the run's model, with whether it had loaded weights after its last step."""
-    node._on_agreed = agreed
+    node._on_agreed.append(agreed)
 
 
 def add_remark(node: Node, remark: str) -> None:

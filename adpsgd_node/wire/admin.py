@@ -115,6 +115,10 @@ class Evidence:
     """Whether the node runs with `--auto`, so that advice must fit a script that does not call `join`."""
     unreached: tuple[str, ...] = ()
     """Each live member that has never answered this node, with the addresses that were tried."""
+    summary: tuple[str, ...] = ()
+    """The lines that say what `--auto` has understood of the script."""
+    stays_outside: bool = False
+    """Whether the script trains later models, and does not join the run."""
 
 
 NOTHING_KNOWN = Evidence()
@@ -285,7 +289,7 @@ _STATUS = form(
     worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE, clock_speed_up=FINITE),
     script_progress=form(ScriptProgress, AS_IS, unit=_UNIT, done=_AMOUNT, total=_AMOUNT),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
-    evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS)),
+    evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS), summary=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),
     logged=many(form(Logged, AS_IS), MAX_LOGGED, "logged values"),
     findings=many(form(Finding, AS_IS)),

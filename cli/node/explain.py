@@ -22,22 +22,26 @@ def explain(selector: NodeSelector, url: Url = None, http_token_file: TokenFile 
     130 interrupted.
     """
     remote = remote_node(url, http_token_file, selector)
-    paragraphs = asyncio.run(_explain(selector)) if remote is None else [asyncio.run(remote.explanation())]
-    print("\n\n".join(map(printable, paragraphs)))
+    if remote is None:
+        print("\n\n".join(asyncio.run(_explain(selector))))
+    else:
+        print("\n".join(map(printable, asyncio.run(remote.explanation()).split("\n"))))
 
 
 async def _explain(selector: NodeSelector) -> list[str]:
     """Return a paragraph for each node that matches."""
     from adpsgd_cli.node.ended import last_ended, what_is_left
-    from adpsgd_node.daemon.status.verdict import judge, judge_end, judge_silence
+    from adpsgd_node.daemon.status.verdict import explanation_of, judge_end, judge_silence
 
     try:
         here = await find_nodes(selector)
     except AdpsgdError:
         if (last := last_ended(selector)) is None:
             raise
-        return [f"{last.node} of run {last.run} {judge_end(last, time.time())} {what_is_left(last)}".rstrip()]
+        return [
+            printable(f"{last.node} of run {last.run} {judge_end(last, time.time())} {what_is_left(last)}".rstrip())
+        ]
     return [
-        *(f"{status.self_member.name} of run {status.run_id} {judge(status)}" for _, status in here.found),
-        *(f"{daemon.node} of run {daemon.run} {judge_silence(daemon.why)}" for daemon in here.silent),
+        *(explanation_of(status) for _, status in here.found),
+        *(printable(f"{daemon.node} of run {daemon.run} {judge_silence(daemon.why)}") for daemon in here.silent),
     ]

@@ -39,7 +39,8 @@ async def test_the_regression_example_saves_the_runs_model_on_both_nodes(nodes: 
     (nodes.folder / "go").touch()
     for node in (a, b):
         assert await node.ended() == 0, node.text()
-        assert "--auto: the run trains model (Sequential) by optimizer (AdamW) on loader" in node.text()
+        assert node.text().count("model (Sequential), trained by optimizer (AdamW)") == 1
+        assert "data:    loader (DataLoader), with " in node.text()
         assert "training is finished" in node.text()
         assert not node.script_warnings()
         saved = torch.load(node.folder / "model.pt")

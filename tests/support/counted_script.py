@@ -18,7 +18,7 @@ from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.resume.epochs import view
 from adpsgd_node.settings.auto_options import AutoOptions
-from adpsgd_node.source import frames, loop_code
+from adpsgd_node.source import frames, loop_code, scope
 from adpsgd_node.trainer.node import final_result, loop_of
 from support.assigning_daemon import Script, scripts
 
@@ -41,6 +41,10 @@ class CountedScript:
     def steps(self) -> int:
         """The steps that have changed the model."""
         return len(self.script.rates)
+
+    @property
+    def described_loop(self) -> str:
+        return loop_of(self._node).driver.describe_loop("")
 
     @property
     def target(self) -> int:
@@ -108,3 +112,5 @@ def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator
         yield CountedScript(script, monkeypatch, tmp_path)
     for table in (site.SITES, site.SCRIPT.sites, rewriting.SOURCES, hooks.reads, repeat.REPEATED):
         table.clear()
+    site.TRAINING_LOOPS.clear()
+    scope.AROUND_TRAINING.clear()

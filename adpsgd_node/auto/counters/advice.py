@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import os
 import time
 from collections import defaultdict
 from typing import NamedTuple
@@ -18,11 +17,11 @@ from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
 from adpsgd_node.source import habits
 from adpsgd_node.source.loops import end_value, rounds_of
 from adpsgd_node.source.stages import trains_again
-from adpsgd_node.source.syntax import SOURCES, last_name, quoted, variables
+from adpsgd_node.source.syntax import SOURCES, last_name, quoted, shown_place, variables
 from adpsgd_node.source.uses import Use, Uses
 from adpsgd_node.system.source_files import is_installed
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.reporting.warning import inform, warn
+from adpsgd_node.trainer.reporting.warning import log_decision, warn
 
 SAMPLES = 4
 """Number of first steps in which the variables of a library's loops are read, to find a counter among them."""
@@ -35,13 +34,12 @@ _WITHOUT = ("--counter", NO_COUNTER)
 
 
 class _OuterLoop(NamedTuple):
-    """The loop over epochs, as it was at the script's first step."""
+    """A library's loop over epochs, as it was at the script's first step."""
 
     place: str
     rounds: int | None
     has_stages: bool
     """Whether the script may train again after this loop, so that its rounds are not all epochs."""
-    in_library: bool
     began_at: float
 
 
@@ -72,8 +70,18 @@ class Advice:
         self._named = list(auto_options().counter)
         """The values of `--counter` that have not been checked."""
         self._outer: _OuterLoop | None = None
-        """None without a loop over epochs, and once it is decided whether to ask for `--epochs`."""
+        """None without a library's loop over epochs, and once it is decided whether to ask for `--epochs`."""
         self._said: set[str] = set()
+
+    def begin(self, stack: Stack, depth: int | None) -> None:
+        """Note a loop over epochs that is in a library, at the first step. depth: see `EpochLoop.depth`."""
+        if len(stack.loops) < 2:
+            return
+        loop = stack.epoch_loop(depth)
+        running = loop.running
+        if is_installed(running.scope.file) and running.module != "__main__":
+            has_stages = loop is not stack.loops[0] or trains_again(stack.frames)
+            self._outer = _OuterLoop(running.module, rounds_of(loop.node, running), has_stages, time.monotonic())
 
     def read(self, stack: Stack, in_step: list[Site], following: list[Site], uses: Uses) -> None:
         """Note what the running functions do with the counters. in_step: all sites that grow with the optimizer."""
@@ -86,12 +94,6 @@ class Advice:
                         f"{_line(site.file, line)} {what}. If the training depends on that line, let it use a counter "
                         "of its own, or keep all counters as they are"
                     ] = None
-        if not self._samples and len(stack.loops) > 1:
-            node, running = stack.loops[0].node, stack.loops[0].running
-            in_library = is_installed(running.scope.file) and running.module != "__main__"
-            place = running.module if in_library else f"{_shown(running.scope.file)}:{node.lineno}"
-            has_stages = trains_again(stack.frames)
-            self._outer = _OuterLoop(place, rounds_of(node, running), has_stages, in_library, time.monotonic())
         self._following, self._own = following, [site for site in in_step if site not in following]
         self._saves_last = next((site for site in self._own if self._saves_at_last_batch(stack, site)), None)
         self._samples += 1
@@ -110,12 +112,12 @@ class Advice:
         return list(dict.fromkeys((*(name for name in names if name not in indices), *loop.range_variables)))
 
     def announce(self, following: list[Site]) -> None:
-        """Name the counters that follow the run, unless they were named already."""
-        if new := [site for site in following if site not in self._announced]:
-            self._announced += new
-            names = " and ".join(f"{site.variable} ({_shown(site.file)}:{site.line})" for site in new)
-            if not self._loop.rank.index:
-                say(f"the run's step is shown by the script's counter{'s' * (len(new) > 1)} {names}")
+        """Note the counters that follow the run."""
+        for site in following:
+            if site not in self._announced:
+                self._announced.append(site)
+                evidence = {"place": site.place, "first": site.first, "values_in_step": site.per_step}
+                log_decision(f"the counter {site.variable} follows the run", evidence)
 
     def decided(self, jump: Jump) -> None:
         """Warn of what a jump changes."""
@@ -131,11 +133,7 @@ class Advice:
         """Warn once if several nodes train, but the script's loop ends by a count that does not follow the run."""
         counters = [name for name, values in self._in_library.items() if _grows_evenly(values)]
         self._may_be_early, self.knows_counter = may_be_early, bool(may_be_early or self._following or counters)
-        if (
-            self._outer is not None
-            and self._outer.in_library
-            and time.monotonic() > self._outer.began_at + TARGET_WAIT_S
-        ):
+        if self._outer is not None and time.monotonic() > self._outer.began_at + TARGET_WAIT_S:
             self.ask_for_epochs()
         if self._named and self._loop.steps.made >= NAMED_STEPS:
             self._check_named()
@@ -166,30 +164,20 @@ class Advice:
             )
 
     def ask_for_epochs(self) -> None:
-        """Advise `--epochs`, once, if a loop over epochs has given the run no target."""
+        """Advise `--epochs`, once, if a library's loop over epochs has given the run no target."""
         loop, outer = self._loop, self._outer
-        # The script's own loop may still give a target in its second round.
-        if outer is None or not (outer.in_library or outer.has_stages or loop.passes.trained > 1):
+        if outer is None:
             return
         self._outer = None
         has_target = loop.run().target or loop.host.target_steps or loop.driver.inferred_target
         if has_target or loop.passes.shape is None or loop.passes.shape.endless:
             return
-        fact = f"the loop over epochs in {outer.place} gives the run no target"
-        if outer.in_library:
-            needed = "the epochs of all stages together" if outer.has_stages else "the script's number of epochs"
-            warn(
-                f"{fact}, so the nodes cannot agree on their model before that loop saves its last file. The run needs "
-                f"{needed}",
-                options=("--epochs", str(outer.rounds) if outer.rounds and not outer.has_stages else "N"),
-            )
-        elif not loop.rank.index:  # no warning, as the nodes still agree at the end of the script's last loop
-            cause = ", as the script may train again after it" * outer.has_stages
-            rounds = f" (this loop has {outer.rounds} rounds)" * bool(outer.rounds)
-            inform(
-                f"{fact}{cause}. If the loop saves the final model, start the nodes with --epochs N, where N is the "
-                f"epochs of all stages that train this model{rounds}"
-            )
+        needed = "the epochs of all stages together" if outer.has_stages else "the script's number of epochs"
+        warn(
+            f"the loop over epochs in {outer.place} gives the run no target, so the nodes cannot agree on their model "
+            f"before that loop saves its last file. The run needs {needed}",
+            options=("--epochs", str(outer.rounds) if outer.rounds and not outer.has_stages else "N"),
+        )
 
     def left_out(self, carry: Carry) -> None:
         """Warn of a statement that runs less often than on one machine."""
@@ -244,8 +232,8 @@ class Advice:
             name = f"{use.module}:" * is_installed(use.file) + _as_option(use.variable)
             is_named = any(names_variable(one, use.module, use.variable) for one in auto_options().counter)
             self._warn(
-                f"the script computes {what} from {use.variable} ({_shown(use.file)}:{use.line}), which counts only "
-                "this node's steps, so the schedule lags behind the run",
+                f"the script computes {what} from {use.variable} ({shown_place(use.file, use.line)}), which counts "
+                "only this node's steps, so the schedule lags behind the run",
                 ("--counter", name) if use.is_count and not is_named else (),
             )
         for _, carry in () if self._following or lagging else self._uses.carries:
@@ -275,7 +263,7 @@ class Advice:
 
 
 def _line(file: str, line: int) -> str:
-    return f"{quoted(file, line)} ({_shown(file)}:{line})"
+    return f"{quoted(file, line)} ({shown_place(file, line)})"
 
 
 def _grows_evenly(values: list[object]) -> bool:
@@ -287,8 +275,3 @@ def _grows_evenly(values: list[object]) -> bool:
 def _as_option(variable: str) -> str:
     """Return a variable as `--counter` takes it, without characters that a shell would interpret."""
     return variable if "[" not in variable else last_name(variable)
-
-
-def _shown(file: str) -> str:
-    """Return a file's path from the working folder, if the file lies below that folder."""
-    return file.removeprefix(os.getcwd() + os.sep)

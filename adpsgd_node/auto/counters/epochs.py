@@ -1,6 +1,8 @@
 """Find the number of epochs of a script that loops over a DataLoader, so that `--epochs` can be left out.
 
-That number is plain if the script's outermost loop runs over a range, and each of its rounds has one whole training
+A loop over folds or trials is no part of the training (`source/outer_loops.py`), and does not count here.
+
+The number is plain if the script's outermost loop runs over a range, and each of its rounds has one whole training
 pass. A target that is too low would cut the training short, so there is none if the script may train again after that
 loop, and it is withdrawn as soon as a round turns out otherwise.
 """
@@ -55,6 +57,8 @@ class EpochLoop:
         """The keys of the loops around the optimizer step."""
         self.whole_training: str | None = None
         """The key of the loop after which the script does not train again; None if that is not plain."""
+        self.place = ""
+        """File and line of the loop over epochs, or else of the outermost loop; empty if no source shows a loop."""
         self._passes, self._reading = passes, reading
         self._outermost: Site | None = None
         self._site: Site | None = None
@@ -78,6 +82,7 @@ class EpochLoop:
             self.numbers_batches = stack.loops[1].site
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
+        self.place = stack.epoch_loop(self.depth).place if stack.loops else ""
         self.around_step = {one.key for one in stack.loops}
         self._begin_stage(stack)
 

@@ -24,7 +24,7 @@ from adpsgd_node.auto.counters.counter import Counter
 from adpsgd_node.auto.counters.epochs import EpochLoop, Reading
 from adpsgd_node.auto.counters.leaving import EpochLeaving
 from adpsgd_node.auto.counters.pacing_index import PacingIndex
-from adpsgd_node.auto.counters.site import SCRIPT, SITES, Site
+from adpsgd_node.auto.counters.site import SCRIPT, SITES, TRAINING_LOOPS, Site
 from adpsgd_node.auto.counters.stack import Stack, waits_in
 from adpsgd_node.auto.micro_batches.dividing import Dividing
 from adpsgd_node.auto.micro_batches.window import STEP
@@ -36,7 +36,7 @@ from adpsgd_node.core.loop.start import CounterEvidence, decide_start
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.stages import trains_again
-from adpsgd_node.source.syntax import last_name
+from adpsgd_node.source.syntax import last_name, shown_place
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.loop import BEGINNING, Loop
 from adpsgd_node.trainer.reporting.warning import log_decision
@@ -179,6 +179,8 @@ class CounterDriver(EpochDriver):
         """Read the running loops. active: the sites that have counted in this step, if one may begin to follow."""
         if self._steps == 1:
             self._epochs.begin(stack)
+            self._advice.begin(stack, self._epochs.depth)
+            TRAINING_LOOPS.update(loop.key for loop in stack.loops[:1])
             self.ends_range_with_pass = self._epochs.end_range_with_pass(self.loop.took_last_batch)
             self._expects_main = self._expects_main if self._has_left_epochs else self._may_have_main(stack)
         if not self.loop.steps.detached:
@@ -196,13 +198,30 @@ class CounterDriver(EpochDriver):
         self._measure_length(stack)
         if self._index is not None:
             self._index.counter.read(stack)
-        following = [*self._counters, *([self._index.site] if self._index else [])]
-        self._advice.read(stack, self._in_step, following, self._carried.uses)
+        self._advice.read(stack, self._in_step, self._following(), self._carried.uses)
 
     def pass_ended(self) -> None:
         if self._leaving is not None and self._in_trainer():
             self._leaving.pass_ended()
         self._advice.ask_for_epochs()
+
+    def describe_loop(self, place: str) -> str:
+        if not self._epochs.place:
+            return super().describe_loop(place)
+        has_epochs = bool(self._epochs.depth or self._epochs.epochs)
+        loop = f"over {'epochs' if has_epochs else 'steps'}, at {self._epochs.place}"
+        names = " and ".join(f"{site.variable} ({shown_place(site.file, site.line)})" for site in self._following())
+        return f"{loop}; the run's step is shown by the script's counter {names}" if names else loop
+
+    def _following(self) -> list[Site]:
+        return [*self._counters, *([self._index.site] if self._index else [])]
+
+    def release(self) -> None:
+        self._dividing.close()
+        self._carried.close(self._counters.values())
+        for site in SITES.values():
+            site.follows, site.has_batch = False, None
+        SCRIPT.driver = None
 
     def jumps_to_epoch(self) -> bool:
         # If the run is just short of an epoch's end, a jump would spend a whole round on the rest of that epoch.
@@ -271,6 +290,7 @@ class CounterDriver(EpochDriver):
             self._dividing.close()
         if (is_last or key == self._final_loop) and loop.steps.detached and self._left_at is None:
             self._left_at = self._steps
+            self.has_left_loop = True
         if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:
             loop.memory.loop_ended(is_last=is_last)
 

@@ -15,6 +15,7 @@ from typing import Any
 from adpsgd_node.auto.counters.iteration import iterate, numbering_of
 from adpsgd_node.auto.counters.repeat import REPEATED as REPEATED
 from adpsgd_node.auto.counters.site import SCRIPT, SITES
+from adpsgd_node.auto.counters.site import TRAINING_LOOPS as TRAINING_LOOPS
 
 READS = 8
 """Calls of one function in which its tests are evaluated, each time that `reads` is cleared."""

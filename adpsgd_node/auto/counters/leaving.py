@@ -133,8 +133,10 @@ class EpochLeaving:
 
     def _find_loop(self, stack: Stack) -> str:
         """Note the outermost running loop. Return why `EpochLeft` would not get there; empty if it would."""
-        if not stack.loops or (outer := stack.loops[0]).key not in LEAVABLE:
+        if not stack.loops or (outer := stack.loops[0]).running.scope.file not in SOURCES:
             return "its loop over epochs is not in the project's own code"
+        if outer.key not in LEAVABLE:
+            return "its loop over epochs is in a generator, or inside another loop of its function"
         if self._reach is None or SCRIPT.epoch_loop != outer.key:
             try:
                 self._reach, SCRIPT.epoch_loop = self._reach_of(outer), outer.key

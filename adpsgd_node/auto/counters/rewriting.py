@@ -19,7 +19,8 @@
                                   except __counters__.caught(KEY): __counters__.handle()
 
 `next(rates)` can be repeated in the same way. A call of `__counters__.left(KEY)` follows the outermost loop of each
-function, and precedes each `return` in it. `early_stopping` rewrites the tests that end such a loop.
+function, and precedes each `return` in it. A nested loop makes that call only if it has the whole training, as inside a
+loop over folds. `early_stopping` rewrites the tests that end a loop.
 
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
 `.pyc` file. `auto/original_code.py` hides the rewriting from libraries that read bytecode.
@@ -132,7 +133,7 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         if NO_COUNTER not in counters:
             rewriter.visit(tree)
         shares |= micro_batches is not None and micro_batches.rewrite()
-        rewriter.rewrite_exits()
+        rewriter.rewrite_exits(tree)
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)
         return compile(tree, path, "exec", dont_inherit=True) if rewriter.changed or shares else None
@@ -180,11 +181,18 @@ class _Rewriter(ast.NodeTransformer):
         """The script's own tests in the loops that may train."""
         self._outermost: list[ast.While | ast.For] = []
         """The outermost such loop of each function, which may be a loop over epochs."""
+        self._nested: set[ast.stmt] = set()
+        """The other such loops."""
 
-    def rewrite_exits(self) -> None:
+    def rewrite_exits(self, tree: ast.Module) -> None:
         """Rewrite early stopping and the leaving of epochs. This moves statements that other rewriting looks for."""
         for node in self._exits:
             early_stopping.rewrite(node, lambda line: self._call("holds", ast.Constant(self._path), ast.Constant(line)))
+        for block in _blocks(tree) if self._nested else ():
+            for loop in self._nested.intersection(block):
+                key = ast.Constant(key_of(self._path, loop))
+                has_training = ast.Compare(key, [ast.In()], [self._call("TRAINING_LOOPS").func])
+                block.insert(block.index(loop) + 1, located(ast.If(has_training, [self._left(loop)], []), loop))
         for loop in self._outermost:
             LEAVABLE.add(key := key_of(self._path, loop))
             begins = ast.Expr(self._call("iterates", ast.Constant(key)))
@@ -195,10 +203,8 @@ class _Rewriter(ast.NodeTransformer):
         self._around = [node]
         self.generic_visit(node)
         # This comes last, as the search for counters reads the original statements.
-        for owner in list(ast.walk(node)):
-            for block in (getattr(owner, name, None) for name in ("body", "orelse", "finalbody")):
-                if isinstance(block, list):
-                    block[:] = [self._repeatable(one) if one in self._updates else one for one in block]
+        for block in _blocks(node):
+            block[:] = [self._repeatable(one) if one in self._updates else one for one in block]
         return node
 
     def _repeatable(self, node: ast.stmt) -> Any:
@@ -239,18 +245,21 @@ class _Rewriter(ast.NodeTransformer):
         self._around.append(node)
         self.generic_visit(node)
         self._around.pop()
-        if not may_train or len(self._around) > 1:
+        if not may_train:
+            return [node]
+        if len(self._around) > 1:
+            self._nested.add(node)
             return [node]
         self._outermost.append(node)
         return [node, self._left(node)]
 
     def visit_Return(self, node: ast.Return) -> list[ast.AST]:
         self.generic_visit(node)
-        loops = [loop for loop in self._around[1:2] if self._may_train and _may_step(loop)]
+        loops = [loop for loop in self._around[1:] if self._may_train and _may_step(loop)]
         return [*(self._left(loop, node) for loop in loops), node]
 
-    def _left(self, loop: ast.stmt, place: ast.stmt | None = None) -> ast.AST:
-        call: ast.AST = located(ast.Expr(self._call("left", ast.Constant(key_of(self._path, loop)))), place or loop)
+    def _left(self, loop: ast.stmt, place: ast.stmt | None = None) -> ast.stmt:
+        call: ast.stmt = located(ast.Expr(self._call("left", ast.Constant(key_of(self._path, loop)))), place or loop)
         return call
 
     def visit_For(self, node: ast.For) -> list[ast.AST]:
@@ -325,6 +334,12 @@ class _Rewriter(ast.NodeTransformer):
         self._may_train, self._around = may_train, [scope]
         yield
         self._may_train, self._around, self._class = outside
+
+
+def _blocks(tree: ast.Module) -> list[list[Any]]:
+    """Return each list of statements in a module."""
+    fields = (getattr(node, name, None) for node in ast.walk(tree) for name in ("body", "orelse", "finalbody"))
+    return [field for field in fields if isinstance(field, list)]
 
 
 def _may_step(loop: ast.For | ast.While) -> bool:

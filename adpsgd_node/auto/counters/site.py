@@ -173,4 +173,6 @@ SITES: dict[str, Site] = {}
 """The sites in all rewritten code, by the key with which that code calls `hooks`."""
 LEAVABLE: set[str] = set()
 """The keys of the loops that catch `EpochLeft`."""
+TRAINING_LOOPS: set[str] = set()
+"""The key of the training's outermost loop. Of the nested loops of a function, only this one reports its end."""
 SCRIPT = ScriptState()

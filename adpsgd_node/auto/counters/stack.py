@@ -13,9 +13,9 @@ from adpsgd_node.source import habits
 from adpsgd_node.source.flow import trace
 from adpsgd_node.source.formula import as_numbers, formula_of
 from adpsgd_node.source.frames import Running, running_frames
-from adpsgd_node.source.loops import end_value
+from adpsgd_node.source.loops import end_value, is_over_phases
 from adpsgd_node.source.scope import Exit, Test
-from adpsgd_node.source.syntax import Loop, key_of, last_name, reset, variables, walk
+from adpsgd_node.source.syntax import Loop, key_of, last_name, reset, shown_place, variables, walk
 from adpsgd_node.source.uses import Uses, uses_in
 from adpsgd_node.source.values import Namespace, is_optimizer, value_of
 
@@ -35,6 +35,10 @@ class OpenLoop:
     @property
     def key(self) -> str:
         return key_of(self.running.scope.file, self.node)
+
+    @property
+    def place(self) -> str:
+        return shown_place(self.running.scope.file, self.node.lineno)
 
     @property
     def site(self) -> Site | None:
@@ -87,6 +91,14 @@ class Stack:
         """The frames whose source can be read, the outermost first."""
         self.loops = [OpenLoop(node, one) for one in self.frames for node in one.scope.loops_at(one.line)]
         """The loops that are running, the outermost first."""
+
+    def epoch_loop(self, depth: int | None) -> OpenLoop:
+        """Return the innermost loop around the pass that is not over phases, or else the outermost loop.
+
+        depth: the number of loops around the loop over the loader; None if there is no such loop.
+        """
+        around = [loop for loop in self.loops[: depth or 0] if not is_over_phases(loop.node, loop.running)]
+        return around[-1] if around else self.loops[0]
 
     def own_loop(self, site: Site) -> OpenLoop | None:
         """Return the running loop whose variable a site is; None if there is none."""

@@ -157,6 +157,13 @@ def _by_saves(evidence: EpochEvidence) -> Start | None:
     if evidence.saved_loop_start is None or count.is_at_written_start:
         return None
     epoch = count.value - evidence.saved_loop_start
+    # `for epoch in range(steps // len(loader), epochs):`, where `steps` has counted only this node's steps. The loop
+    # ends where it did before, so it skips forward to the run's epoch.
+    has_same_end = epoch + count.left == evidence.saved_loop_end
+    has_saved_in_loop = saved is not None and saved <= evidence.saved_loop_end
+    is_next_stage = epoch == 0 and saved == evidence.saved_loop_end
+    if epoch >= 0 and has_same_end and has_saved_in_loop and not is_next_stage:
+        return _resumed_at(epoch, StartReason.COUNT_AS_SAVED)
     if epoch <= 0:
         # Only a script that has saved within its first epoch resumes there.
         return _resumed_at(0, StartReason.COUNT_AS_SAVED) if saved == 0 else None

@@ -70,6 +70,8 @@ class Conclusion:
             raise node.fatal_error
         if self._runner.already_finished is not None:
             return await self._keep_finished(self._runner.already_finished)
+        if ended is not None and self._runner.stays_outside:
+            return await self._end_outside(ended)
         if ended is not None and not ended.attached:
             folder = await in_thread(partial(files_of_run, self._config.folder, self._config.run))
             if not (ended.succeeded and (node.run_store.is_finished or self._has_final_model(folder))):
@@ -113,6 +115,17 @@ class Conclusion:
             # the run goes on: leaving shares and saves the work done here
             self._stop.request(0.0, "the script has ended")
             return await self._leave()
+        return 0
+
+    async def _end_outside(self, ended: Exited) -> int:
+        """Return the exit code of a script that has trained its later models without the run."""
+        if not ended.succeeded:
+            return ended.exit_code
+        self._log.notice("the script has ended. It has trained outside the run, whose model is unchanged")
+        if self._config.target.stay:
+            if self._node.run_store.is_finished:
+                await load_finished_model(self._node, self._node.session.engine)
+            await self._stay()
         return 0
 
     def _has_final_model(self, folder: RunFolder | None) -> bool:

@@ -46,6 +46,7 @@ from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
+from adpsgd_node.wire.script_warning import Purpose, ScriptWarning
 from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
 
 LINK_END_S = 2.0
@@ -122,7 +123,9 @@ class ScriptRunner:
             config=SupervisorConfig(
                 terminal=True, max_restarts=self._config.max_restarts, auto=self._config.trainer.auto
             ),
-            warnings=WarningLog(partial(command_with, typed=typed, config=self._config, by_token=bool(join_text()))),
+            warnings=WarningLog(
+                partial(command_with, typed=typed, config=self._config, by_token=bool(join_text())), self._on_message
+            ),
         )
         self._tasks.start("supervise", self._run_script(self.supervisor))
         self._watch_for_late_script()
@@ -168,6 +171,21 @@ class ScriptRunner:
         if node.phase is Phase.JOINING:  # the script needs no other node
             node.enter(Phase.IDLE)
         return True
+
+    @property
+    def stays_outside(self) -> bool:
+        """Whether the script has said that it trains without the run."""
+        return self._monitoring.report.evidence_collector.stays_outside
+
+    def _on_message(self, message: ScriptWarning) -> None:
+        """Keep what the script says of its state."""
+        collector = self._monitoring.report.evidence_collector
+        if message.purpose is Purpose.SUMMARY:
+            collector.summary = tuple(message.message.splitlines())
+        elif message.purpose is Purpose.STAYS_OUTSIDE:
+            collector.stays_outside = True
+            if self._node.phase is Phase.JOINING:  # the script needs no other node
+                self._node.enter(Phase.IDLE)
 
     def _on_script(self, event: SupervisorEvent) -> None:
         """Log and record a start or end of the script, and serve the control socket of a new one."""

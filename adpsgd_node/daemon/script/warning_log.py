@@ -26,8 +26,17 @@ _READ_BYTES = 1 << 20
 class WarningLog:
     """Remembers which warnings the node has logged."""
 
-    def __init__(self, command_with: Callable[[Sequence[str]], str] = lambda _: "") -> None:
-        """command_with: returns the command that starts this node with further options; empty if it is not known."""
+    def __init__(
+        self,
+        command_with: Callable[[Sequence[str]], str] = lambda _: "",
+        note: Callable[[ScriptWarning], None] = lambda _: None,
+    ) -> None:
+        """Begin without any warning.
+
+        command_with: returns the command that starts this node with further options; empty if it is not known.
+        note: receives each message, also those that are not logged.
+        """
+        self._note = note
         self._command_with = command_with
         self._topics: set[str] = set()
         self._options: list[str] = []
@@ -36,9 +45,10 @@ class WarningLog:
 
     def show(self, warning: ScriptWarning) -> None:
         """Handle a message of the script as its purpose asks."""
+        self._note(warning)
         if warning.purpose is Purpose.DECISION:
             self._log.debug(warning.message)
-        else:
+        elif warning.purpose is not Purpose.SUMMARY:
             self._log_once(warning)
 
     def _log_once(self, warning: ScriptWarning) -> None:

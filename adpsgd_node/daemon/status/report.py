@@ -22,14 +22,14 @@ from adpsgd_node.daemon.status.progress_log import Reading
 from adpsgd_node.daemon.status.run_history import RunHistory
 from adpsgd_node.daemon.status.speed_up import SpeedUp
 from adpsgd_node.daemon.status.summary import Summary
-from adpsgd_node.daemon.status.verdict import judge
+from adpsgd_node.daemon.status.verdict import explanation_of
 from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
-from adpsgd_node.text import join_names, printable
+from adpsgd_node.text import join_names
 from adpsgd_node.wire.admin import Evidence, Finding, Status, Worth
 
 CURVE_DIGITS = 6
@@ -54,12 +54,17 @@ class EvidenceCollector:
         """Loop time at which that script was started."""
         self._script_end = ""
         """How the last script ended; empty: none has."""
+        self.summary: tuple[str, ...] = ()
+        self.stays_outside = False
+        """What the present script has said of itself; see `Evidence`."""
 
     def script_changed(self, event: SupervisorEvent, now: float) -> None:
         """Record a start or end of the script that this node runs. `now`: the event loop's time."""
         match event:
             case Started(pid):
                 self._script_pid, self._script_began = pid, now
+                self.summary = ()
+                self.stays_outside = False
             case Exited():
                 self._script_pid, self._script_end = 0, str(event)
 
@@ -86,6 +91,8 @@ class EvidenceCollector:
             processors=node.limiter.processors if math.isfinite(node.limiter.processors) else 0.0,
             auto=node.config.trainer.auto,
             unreached=tuple(membership.unreached()[:MAX_UNREACHED]),
+            summary=self.summary,
+            stays_outside=self.stays_outside,
         )
 
     def _refused_by(self) -> tuple[str, ...]:
@@ -333,9 +340,8 @@ class StatusReporter:
         return "no model yet: no script has called adpsgd_node.join()"
 
     def explanation(self, now: float) -> str:
-        """Return in one line why the node does or does not train and exchange, as `adpsgd-node explain` prints it."""
-        status = self.status(now)
-        return printable(f"{status.self_member.name} of run {status.run_id} {judge(status)}")
+        """Return why the node does or does not train and exchange, as `adpsgd-node explain` prints it."""
+        return explanation_of(self.status(now))
 
     def text(self, now: float) -> str:
         """Return the status as plain text for people."""

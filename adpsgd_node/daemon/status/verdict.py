@@ -15,7 +15,7 @@ from adpsgd_node.daemon.control.node_files import KILLED, ExitNote
 from adpsgd_node.daemon.status.problem import NOT_TRAINING, quarantine
 from adpsgd_node.settings.address import is_loopback, split_address
 from adpsgd_node.settings.setting import choice
-from adpsgd_node.text import duration, join_names
+from adpsgd_node.text import duration, join_names, printable
 from adpsgd_node.wire.admin import Status
 
 LONG_STEP_S = 10.0
@@ -25,6 +25,12 @@ LONG_STEP_S = 10.0
 def judge(status: Status) -> str:
     """Return the verdict of the first rule that applies."""
     return next(verdict for rule in RULES if (verdict := rule(status)) is not None)
+
+
+def explanation_of(status: Status) -> str:
+    """Return what `explain` prints of a running node: one line, and below it what `--auto` has understood."""
+    lines = f"{status.self_member.name} of run {status.run_id} {judge(status)}", *status.evidence.summary
+    return "\n".join(map(printable, lines))
 
 
 def judge_end(words: ExitNote, now: float) -> str:
@@ -114,6 +120,9 @@ def _has_no_script(status: Status) -> str | None:
     before = f"; the previous script process {evidence.script_end}" if evidence.script_end else ""
     if evidence.script_pid:
         running = f"Process {evidence.script_pid} has been running for {duration(evidence.script_age_s)}{before}"
+        if evidence.stays_outside:
+            todo = "wait for the script's end, or share its next model by starting all nodes with --fresh"
+            return _told("is outside the run: its script trains later models on this machine alone", running, todo)
         if evidence.auto:
             todo = "wait if it is still loading: it joins the run when it begins to train"
             return _told("is not training: its script has not begun to train", running, todo)

@@ -179,6 +179,11 @@ class FileWatch:
         if self.files is not None and not self.files.has_joined:
             self._report(self.files.keep_both)
 
+    def script_stays_outside(self) -> None:
+        """Leave its files to a script that will not join, and so trains as under plain Python."""
+        if self.files is not None and not self.files.has_joined:
+            self._report(self.files.accept)
+
     def _is_ours(self) -> bool:
         return os.getpid() != self.pid or threading.get_ident() in self._reporting or is_called_by_node()
 

@@ -30,6 +30,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
 from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.loop import Loop
@@ -170,6 +171,12 @@ class AssignedLoader:
             )
         return self._orders[partner]
 
+    def stand_for_epoch(self, size: int) -> None:
+        """Make the first pass, which has only the rest of an epoch, a part of a whole epoch of `size` samples."""
+        rest = self.order()
+        batch = (self.loader.batch_size or 0) * self.loop.rank.count
+        self._orders[False] = RestOrder(rest, size, batch or rest.batch)
+
     def shown_epoch(self) -> int:
         """Return the epoch that the script has given the loader or its sampler."""
         return max(self.epoch, shown_epoch(index_sampler(self.loader)))
@@ -188,7 +195,10 @@ class AssignedLoader:
         """Begin a pass; return None if the run does not draw its batches, so that the loader yields all of its own."""
         if self._batches is None:
             return self.loop.begin(None, PassForm())
-        self.loop.compare_data(self.loader.dataset, self.loader)
+        if not isinstance(self.order(), RestOrder):
+            self.loop.compare_data(self.loader.dataset, self.loader)
+        elif self.loop.passes.trained:
+            self._orders.clear()
         prefetch = self.loader.num_workers * (self.loader.prefetch_factor or 0)
         return self.loop.begin(self.order(), PassForm(data=self.loader.dataset, prefetch=prefetch), self.shown_epoch())
 

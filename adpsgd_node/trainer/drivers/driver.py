@@ -29,6 +29,8 @@ class LoopDriver(abc.ABC):
         """Whether the script's loop over `range(len(loader))` ends with this node's part of each epoch."""
         self.has_counter = False
         """Whether a counter of the script follows the run."""
+        self.has_left_loop = False
+        """Whether the node has finished, and the script is known to have left its training loop."""
         self.start_is_open = False
         """Whether `settle_start` is to be called before each step."""
         self.target_is_open = False
@@ -40,6 +42,13 @@ class LoopDriver(abc.ABC):
         """Keep what the loop's earlier driver has learned of the script."""
         self.asks_to_stop |= earlier.asks_to_stop
         self.start_is_open = earlier.start_is_open
+
+    def describe_loop(self, place: str) -> str:
+        """Return the kind and the place of the loop, for the user. place: the script's line at the join."""
+        return f"that of the Trainer, called at {place}" if self.by_framework else f"around {place}"
+
+    def release(self) -> None:  # noqa: B027 - most drivers have nothing to do here
+        """Leave the script's code alone after the node has finished, as that code is about to train another model."""
 
     # The start
 

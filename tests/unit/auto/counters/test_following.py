@@ -187,7 +187,7 @@ def test_other_counters_stay_the_nodes_own(counted: CountedScript) -> None:
                 window = 0
         """
     assert counted.run(source)["count"] == counted.steps + counted.script.no_op_steps
-    assert [line.split(" counter ")[1].split()[0] for line in counted.said] == ["n"]
+    assert counted.described_loop.split(" counter ")[1].split()[::2] == ["n"]
 
 
 @pytest.mark.parametrize(
@@ -271,14 +271,15 @@ EPOCHS = {
 def test_the_target_is_the_number_of_epochs_where_that_is_plain(counted: CountedScript, source, epochs) -> None:
     counted.run(source, others=0, samples=10)
     assert counted.target == 10 * epochs
-    assert not counted.said
+    assert " counter " not in counted.described_loop
     assert not counted.script.no_op_steps
 
 
 @pytest.mark.parametrize("source", [EPOCHS["plain"][0], EPOCHS["while"][0]], ids=["for", "while"])
 def test_a_counter_of_epochs_does_not_follow_although_each_skipped_epoch_has_one_step(counted, source) -> None:
     counted.run(source.replace("3", "9"), samples=10, before=70)
-    assert (counted.said, counted.steps, counted.script.no_op_steps) == ([], 10, 7)
+    assert " counter " not in counted.described_loop
+    assert (counted.steps, counted.script.no_op_steps) == (10, 7)
 
 
 DIFFUSERS = """

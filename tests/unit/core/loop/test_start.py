@@ -37,6 +37,8 @@ STARTS = {
     "a save in the first epoch": (saved(count=over(0, 10), saved_epochs=0), 0, "COUNT_AS_SAVED"),
     "a save beyond the run": (saved(count=over(6, 10), run_epoch=2), 6, "REST_AFTER_SAVE"),
     "a save that the run refuses": (saved(count=over(6, 10), run_epoch=2, is_granted=False), 2, "REST_AFTER_SAVE"),
+    "an epoch from this node's steps": (saved(count=over(3, 10)), 3, "COUNT_AS_SAVED"),
+    "fewer steps than an epoch has": (saved(count=over(0, 10), scheduler_position=400), 0, "COUNT_AS_SAVED"),
     "a second stage": (saved(count=over(2, 4), saved_loop_end=4), 6, "LATER_STAGE"),
     "a cell that runs again": (resumed(count=over(1, 11, written=True)), 0, "WHOLE_LOOP"),
     "an unknown checkpoint": (resumed(count=over(5, 10)), 5, "LOOP_VARIABLE"),

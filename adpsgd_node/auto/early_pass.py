@@ -1,0 +1,92 @@
+"""Serve a pass that begins before the script has joined, and may turn out to be its first training pass."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
+from adpsgd_node.auto.loaders import Iterate
+from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.source.frames import running_frames
+from adpsgd_node.source.loops import loops_around_pass
+from adpsgd_node.source.syntax import is_at_header
+from adpsgd_node.trainer.data.loader import Batches, index_sampler, indexed_by
+from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
+from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.sampler_epochs import unconsumed
+from adpsgd_node.trainer.ranks.rank import this_rank
+
+
+class EarlyPass:
+    """The iterator of a pass that begins before the script has joined."""
+
+    def __init__(
+        self, loader: DataLoader[Any], iterate: Iterate, run: str, handed_out: Callable[[EarlyPass], None]
+    ) -> None:
+        """run: the run's name, from which the order follows. handed_out: is called after each batch."""
+        self.loader = loader
+        self.iterate = iterate
+        self.began = 0
+        """When the script asked for the first batch, by `time.monotonic_ns`."""
+        self.reading: Reading = []
+        """Where the script took the first batch."""
+        self.is_looped_over = False
+        """Whether a `for` loop took that batch, and not a call of `next`."""
+        self.around = loops_around_pass()
+        self.handed = 0
+        """Number of batches that the pass has yielded before the script joined."""
+        self.rest: Batches | None = None
+        """Yields the further batches once this pass has turned out to be a training pass; None before."""
+        self._run = run
+        self._handed_out = handed_out
+        self._thread = threading.get_ident()
+        self._batches: Iterator[Any] | None = None
+
+    def __iter__(self) -> EarlyPass:
+        return self
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __next__(self) -> Any:
+        return on_demand(self._take)
+
+    def _take(self) -> Any:
+        if self.rest is not None:
+            self._batches = None  # ends the workers
+            return next(self.rest)
+        if self._batches is None:
+            self.began = time.monotonic_ns()
+            self._batches = _early_batches(self.loader, self.iterate, self._run)
+            self.reading = place_of_reading()
+            reader = running_frames()[:1]
+            self.is_looped_over = any(is_at_header(loop, running.line) for running in reader for loop in running.loops)
+            if self._thread != threading.get_ident():  # a prefetching thread has begun the pass
+                self.around = loops_around_pass()
+        batch = next(self._batches)
+        self.handed += 1
+        self._handed_out(self)
+        return batch
+
+
+def _early_batches(loader: DataLoader[Any], iterate: Iterate, run: str) -> Iterator[Any]:
+    """Begin a pass before the script has joined, in the order of the run's first epoch.
+
+    The pass keeps the loader's own order if the data is a stream, if the sampler is empty or endless, or if the
+    node has several ranks among which the sampler does not divide the data.
+    """
+    rank = this_rank()
+    place, sampler = ALONE if rank is None else DataParallelRank(rank.number, rank.count), index_sampler(loader)
+    if isinstance(loader.dataset, IterableDataset) or length_of(sampler) == 0:
+        return iterate(loader)
+    order = order_of(loader, sampler, run, place)
+    keeps_order = order.endless or (place.count > 1 and not is_sharded(sampler, place.count))
+    if (indices := unconsumed(sampler) if keeps_order else order.whole(0)) is sampler:
+        return iterate(loader)
+    with indexed_by(loader, indices):
+        return iterate(loader)
