@@ -484,7 +484,7 @@ class Loop:
         if is_first:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
-            self._first_batches.after_step()
+            self._first_batches.after_step(schedule_lags=self.rates.counts_own_steps)
         if not self.rank.index and (is_first or self.own_batch.counts_rows):
             self.own_batch.after_step(is_first=is_first)
         self.compare_batch()

@@ -38,12 +38,16 @@ class ChosenBatches:
             steps = range(IGNORED_STEPS, IGNORED_STEPS + COMPARED_STEPS) if self._unchanged else range(FIRST_STEPS)
             self._inputs = StepInputs(model, steps, self._report, thorough=self._unchanged)
 
-    def after_step(self) -> None:
-        """Count a step. Raises `ConfigError` if the daemon has found a node with the same batches."""
+    def after_step(self, *, schedule_lags: bool = False) -> None:
+        """Count a step. Raises `ConfigError` if the daemon has found a node with the same batches.
+
+        schedule_lags: whether the script's learning rate counts only this node's steps.
+        """
         if self._inputs is not None:
             self._inputs.after_step()
             if self._unchanged and (peer := self._header.same_batches):
-                raise ConfigError(_why_stopped(peer, whole=len(set(self._header.batch_digests)) == 1))
+                whole = len(set(self._header.batch_digests)) == 1
+                raise ConfigError(_why_stopped(peer, whole=whole, schedule_lags=schedule_lags))
 
     def close(self) -> None:
         if self._inputs is not None:
@@ -56,7 +60,7 @@ class ChosenBatches:
             self._header.batches_digest = first_digest(inputs)
 
 
-def _why_stopped(peer: str, *, whole: bool) -> str:
+def _why_stopped(peer: str, *, whole: bool, schedule_lags: bool) -> str:
     """Return the error for a node that has the batches of `peer`. whole: whether all its steps have the same input."""
     if whole:
         return (
@@ -66,6 +70,12 @@ def _why_stopped(peer: str, *, whole: bool) -> str:
     name = next(filter(None, map(_reader_in, running_frames())), "")
     how = f"--batches {name}" if name else "--batches NAME"
     which = "" if name else ", where NAME is the variable in `next(NAME)`, `NAME.next_batch()` or `for batch in NAME`"
+    if schedule_lags:  # as in fastai. With fewer steps on each node, the rate would never come down
+        return (
+            f"this node and {peer} train on the same batches, and dividing them would give a worse model, as the "
+            "learning rate counts only this node's steps. Train in a plain loop with torch's DataLoader and scheduler, "
+            "or with a Trainer of Lightning or Transformers"
+        )
     return (
         f"this node and {peer} train on the same batches: start all nodes with {how}{which}. The script reads its "
         "batches in a fixed order, and with that option each node trains only on its own part of them"

@@ -74,6 +74,8 @@ class Rates:
         """
         self.by_progress = False
         """Whether the script has named a scheduler of another class, so that rates set by hand cause no warning."""
+        self.counts_own_steps = False
+        """Whether the script was seen to set a rate by its own steps, and no counter is known that would mend this."""
         self.hand_set = HandSetRate()
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, check.warn
@@ -257,10 +259,14 @@ class Rates:
         """Warn if the script has changed a rate by its own count of steps."""
         if (optimizer := self._by_own_steps()) is None or self._check.driver.explains_rate():
             return
+        self.counts_own_steps = not self._check.driver.has_counter
         if self._check.driver.has_counter:
             advice = "compute the learning rate in the loop, from the counter that shows the run's step"
         elif is_unchanged():
-            advice = "compute the learning rate from a counter of steps, and name that counter with --counter NAME"
+            advice = (
+                "use a scheduler of torch, or compute the learning rate from a counter of steps, and name that counter "
+                "with --counter NAME"
+            )
         else:
             advice = "compute the learning rate from `for step in node.steps(N)` or from node.progress.fraction"
         self._warn(

@@ -66,6 +66,16 @@ def test_a_node_with_the_batches_of_another_stops_and_names_its_reader(digests: 
             chosen.after_step()
 
 
+def test_dividing_the_batches_is_not_advised_if_the_schedule_would_end_half_way() -> None:
+    header = new_header()
+    chosen = ChosenBatches(Model(), header, 0, 1)
+    header.batch_digests = tuple(range(COMPARED_STEPS))
+    header.same_batches = "b"
+    with pytest.raises(ConfigError, match="worse model") as refusal:
+        chosen.after_step(schedule_lags=True)
+    assert "--batches" not in str(refusal.value)
+
+
 @pytest.mark.parametrize(
     ("source", "name"),
     [
