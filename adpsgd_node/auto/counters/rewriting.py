@@ -190,8 +190,8 @@ class _Rewriter(ast.NodeTransformer):
             early_stopping.rewrite(node, lambda line: self._call("holds", ast.Constant(self._path), ast.Constant(line)))
         for block in _blocks(tree) if self._nested else ():
             for loop in self._nested.intersection(block):
-                key = ast.Constant(key_of(self._path, loop))
-                has_training = ast.Compare(key, [ast.In()], [self._call("TRAINING_LOOPS").func])
+                own_key = ast.Constant(key_of(self._path, loop))
+                has_training = ast.Compare(own_key, [ast.In()], [self._call("TRAINING_LOOPS").func])
                 block.insert(block.index(loop) + 1, located(ast.If(has_training, [self._left(loop)], []), loop))
         for loop in self._outermost:
             LEAVABLE.add(key := key_of(self._path, loop))
