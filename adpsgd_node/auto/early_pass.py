@@ -17,19 +17,19 @@ from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.source.syntax import is_at_header
 from adpsgd_node.trainer.data.loader import Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
-from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.ranks.rank import this_rank
 
 
-class EarlyPass:
+class EarlyPass(PassIterator):
     """The iterator of a pass that begins before the script has joined."""
 
     def __init__(
         self, loader: DataLoader[Any], iterate: Iterate, run: str, handed_out: Callable[[EarlyPass], None]
     ) -> None:
         """run: the run's name, from which the order follows. handed_out: is called after each batch."""
-        self.loader = loader
+        super().__init__(loader)
         self.iterate = iterate
         self.began = 0
         """When the script asked for the first batch, by `time.monotonic_ns`."""
@@ -45,20 +45,10 @@ class EarlyPass:
         self._run = run
         self._handed_out = handed_out
         self._thread = threading.get_ident()
-        self._batches: Iterator[Any] | None = None
-
-    def __iter__(self) -> EarlyPass:
-        return self
-
-    def __len__(self) -> int:
-        return len(self.loader)
-
-    def __next__(self) -> Any:
-        return on_demand(self._take)
 
     def _take(self) -> Any:
         if self.rest is not None:
-            self._batches = None  # ends the workers
+            self._batches = self.rest  # ends the workers of the earlier iterator
             return next(self.rest)
         if self._batches is None:
             self.began = time.monotonic_ns()

@@ -65,6 +65,7 @@ from adpsgd_node.source.outer_loops import Calls, Repetition, present_calls, rep
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
@@ -287,7 +288,9 @@ class ScriptWatch:
                 loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
         batches = Batches(self._assigned(loader, to_train or iterate))
-        return _until_replaced(batches, self._second, loader, iterate) if self._second.has_successor else batches
+        if self._second.has_successor:
+            return PassIterator(loader, _until_replaced(batches, self._second, loader, iterate))
+        return batches
 
     def _is_alike(self, data: Any) -> bool:
         """Return whether a data set may be the training data. Scripts also make a new one for each epoch."""

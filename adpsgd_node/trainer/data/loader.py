@@ -29,7 +29,7 @@ from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
-from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
@@ -208,16 +208,24 @@ class AssignedLoader:
         It yields the batches of `drawing` from number `first` on, and ends when no further batch can be drawn at the
         moment. If `drawing` is None, it yields the loader's own batches. For `partner`, see `order`.
         """
-        with contextlib.ExitStack() as changed:
-            if self._batches is not None:
-                own = self._batches.own
-                self._batches.source = lambda: (
-                    drawing.indices(self.order(partner=partner), first) if drawing else iter(own)
-                )
-                changed.callback(setattr, self._batches, "source", None)
-            if isinstance(self.loader, DataLoader):
-                self._prepare(changed, drawing)
+        if not isinstance(self.loader, DataLoader):
             return self._iterate(self.loader)
+
+        def call(function: Callable[[], Any], yielded: int) -> Any:
+            with contextlib.ExitStack() as changed:
+                if self._batches is not None:
+                    own = self._batches.own
+                    self._batches.source = lambda: (
+                        drawing.indices(self.order(partner=partner), first + yielded) if drawing else iter(own)
+                    )
+                    changed.callback(setattr, self._batches, "source", None)
+                if not yielded or self._batches is None:
+                    self._prepare(changed, drawing)
+                return function()
+
+        batches: Iterator[Any] = call(functools.partial(self._iterate, self.loader), 0)
+        is_of_torch = type(batches).__module__.startswith(("torch.", "torchdata."))
+        return batches if is_of_torch else _OwnIterator(batches, call)
 
     def _prepare(self, changed: contextlib.ExitStack, drawing: Drawing | None) -> None:
         """Give the loader this node's part of a stream, or seeds for its workers, while it begins a pass.
@@ -256,6 +264,30 @@ class AssignedLoader:
         if self._by_shape is None:
             self._by_shape = usual in (1, samples)
         return (samples if self._by_shape else usual) * self.loop.rank.count
+
+
+class _OwnIterator:
+    """Wraps the iterator of a subclass of DataLoader, which may ask torch for its batches at any `next`.
+
+    A generator, like the `__iter__` of ms-swift's loader, reaches `super().__iter__()` only for its first batch.
+    """
+
+    def __init__(self, batches: Iterator[Any], call: Callable[[Callable[[], Any], int], Any]) -> None:
+        """call: calls a function while the loader is set up to continue the pass after so many batches."""
+        self._own = batches
+        self._call = call
+        self._yielded = 0
+
+    def __iter__(self) -> _OwnIterator:
+        return self
+
+    def __next__(self) -> Any:
+        batch = self._call(self._own.__next__, self._yielded)
+        self._yielded += 1
+        return batch
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._own, name)
 
 
 class AssignedBatches:
@@ -298,14 +330,14 @@ class AssignedBatches:
         return _same, (self.own,)  # a copy of the loader gets the script's own sampler
 
 
-class Batches:
+class Batches(PassIterator):
     """The iterator of one pass. The pass begins with its first batch, as frameworks create iterators in advance."""
 
     def __init__(self, assigned: AssignedLoader) -> None:
+        super().__init__(assigned.loader)
         self._assigned = assigned
         self._drawing: Drawing | None = None
         """Draws the batches of this pass; None if the loader yields its own batches, or follows a partner's pass."""
-        self._batches: Iterator[Any] | None = None
 
     def adopt(self, handed: int) -> None:
         """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
@@ -341,17 +373,8 @@ class Batches:
         draws = self._drawing is not None and assigned.has_indices  # its workers start once the first batch is drawn
         self._batches = iter(()) if draws else assigned.batches(partner or self._drawing, partner=partner is not None)
 
-    def __iter__(self) -> Batches:
-        return self
-
-    def __len__(self) -> int:
-        return len(self._assigned.loader)
-
     def __reduce__(self) -> Any:
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
-
-    def __next__(self) -> Any:
-        return on_demand(self._take)
 
     def _take(self) -> Any:
         assigned, loop = self._assigned, self._assigned.loop
@@ -382,7 +405,7 @@ class Batches:
                 drawing.take(0 if assigned.has_indices else assigned.samples_in(batch))
                 return batch
             loop.passes.exhaust(drawing.this)
-        self._batches = iter(())  # ends the workers
+        self._drop_batches()
         if loop.listener is not None:
             loop.listener.pass_ended()
         raise StopIteration
