@@ -20,6 +20,7 @@ from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.assignment import AssignmentConfig
 from adpsgd_node.core.run.progress import Totals
 from support.node_process import NodeProcess, Nodes
+from support.patience import Patience
 from support.release_0_3 import LEAN
 
 BATCH_S = 0.04
@@ -154,8 +155,8 @@ class Cluster:
                 await self._interrupt(a, b)
         self._go(*"ab")
         last = {node.name: node for node in self.started}
-        until = asyncio.get_running_loop().time() + END_S
-        while not all(map(_has_ended, last.values())) and asyncio.get_running_loop().time() < until:
+        patience = Patience(END_S)
+        while not all(map(_has_ended, last.values())) and not patience.is_over():
             await asyncio.sleep(0.1)  # until the next check
             if last["a"].process.poll() == 0 and "training starts" not in last["b"].text():
                 break  # the run is over, and b finds no node to join
