@@ -28,7 +28,7 @@ from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.restarts import judge as restart_judge
 from oracle.restarts import trial as restart_trial
-from oracle.restarts.plan import Plan, draw_plan
+from oracle.restarts.plan import Plan, draw_plan, draw_with_habits
 from oracle.script import source
 from oracle.trial import run
 
@@ -46,7 +46,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, default=300, help="number of scripts")
     parser.add_argument("--first", type=int, default=0, help="seed of the first one")
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
-    parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts")
+    parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts, or add habits to restarts")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
     parser.add_argument("--adascale", action="store_true", help="let the run weight its samples")
@@ -64,8 +64,10 @@ def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Habits | Plan]:
     seeds = given.only or range(given.first, given.first + given.seeds)
     if given.faults:
         return FAULTS
+    if given.restarts and given.as_drawn:
+        return {f"seed {seed} with restarts as drawn": draw_plan(seed) for seed in seeds}
     if given.restarts:
-        return {f"seed {seed} with restarts": draw_plan(seed) for seed in seeds}
+        return {f"seed {seed} with restarts": draw_with_habits(seed) for seed in seeds}
     if given.divided:
         return {f"seed {seed} divided": draw_divided(seed) for seed in seeds}
     if given.of_0_3:

@@ -6,10 +6,12 @@ import re
 from collections.abc import Iterator
 
 from oracle.judge import Verdict
-from oracle.restarts.keeping import endings_of, wrong_files
+from oracle.restarts.keeping import endings_of, wrong_files, wrong_kept_model
+from oracle.restarts.later_folds import of_run, wrong_later_folds
 from oracle.restarts.plan import WAYS
 from oracle.restarts.training import wrong_training
 from oracle.restarts.trial import Trial
+from oracle.restarts.understanding import wrong_understanding
 
 _REASON_FOR_REPLAY = re.compile(r"replays .*, as ")
 
@@ -17,9 +19,14 @@ _REASON_FOR_REPLAY = re.compile(r"replays .*, as ")
 def judge(trial: Trial) -> Verdict:
     if failures := list(_failures(trial)):
         return Verdict(wrong=failures)
-    wrong = list(wrong_training(trial))
+    wrong = list(wrong_later_folds(trial))
+    trial = of_run(trial)
+    wrong += wrong_training(trial)
+    if trial.plan.has_habits:
+        wrong += wrong_understanding(trial)
     for name, notes in trial.nodes.items():
         wrong += [f"files: on {name}, {fault}" for fault in wrong_files(trial.plan, notes, trial.logs[name])]
+        wrong += [f"best: on {name}, {fault}" for fault in wrong_kept_model(trial.plan, notes, trial.logs[name])]
         replayed = [ending.epoch for ending in endings_of(notes) if ending.is_replay]
         if replayed and not _REASON_FOR_REPLAY.search(trial.logs[name]):
             wrong.append(f"replay: {name} has run the epochs {replayed} again, and no line says why")

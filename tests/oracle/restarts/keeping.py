@@ -16,6 +16,7 @@ from oracle.trial import Notes
 STILL_OPEN = ("open", "logger")
 """Logs that must keep their entries, but from which the node need not remove those of a replay."""
 ONLY_APPENDED = ("appended", "dated", "logger")
+_BEST_IS_EARLIER = "best model may be one from before its restart"
 
 
 @dataclass
@@ -61,6 +62,35 @@ def wrong_files(plan: Plan, notes: Notes, log: str) -> Iterator[str]:
                 for fault in _faults(plan, output, notes[:number], _files_of(output, note["files"], log)):
                     found.setdefault(output, f"before epoch {note['epoch']}, the output {output!r} {fault}")
     yield from found.values()
+
+
+def wrong_kept_model(plan: Plan, notes: Notes, log: str) -> Iterator[str]:
+    """Yield what is wrong with the best model that the script takes from its `keeper` after its loop.
+
+    If the node had restored the best score without its model, no later epoch might have been kept.
+    """
+    for number, note in enumerate(notes):
+        if note["point"] != "kept":
+            continue
+        if note["entry"] is None:
+            yield "the script ends with its untrained model"
+            return
+        endings = [ending for ending in endings_of(notes[:number]) if ending.has_trained and "kept" in ending.outputs]
+        start = max(other["stamp"] for other in notes[:number] if other["point"] == "start")
+        score = plan.scores[note["entry"][0]]
+        better = [ending for ending in endings if plan.scores[ending.epoch] < score]
+        if own := [ending.epoch for ending in better if ending.stamp > start]:
+            yield f"the script ends with epoch {note['entry'][0]}, although this start has had the better epochs {own}"
+        elif better and _BEST_IS_EARLIER not in log:
+            yield f"the best model, of epoch {better[0].epoch}, is lost, and no warning says so"
+        elif better and "folder" in plan.keeper and not _names_folder_of(better, notes, log):
+            yield "no warning names the earlier folder with a better model"
+
+
+def _names_folder_of(endings: list[Ending], notes: Notes, log: str) -> bool:
+    """Return whether the log names the folder of one of these endings. A folder has the stamp of its start."""
+    starts = [note["stamp"] for note in notes if note["point"] == "start"]
+    return any(f"runs/{max(start for start in starts if start < ending.stamp)}/" in log for ending in endings)
 
 
 def _files_of(output: str, desk: Desk, log: str) -> Desk:

@@ -21,6 +21,7 @@ def connect(path: str) -> int:
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(path)
     _own.stream = connection.makefile("rw")
+    _own.fold = 0
     register_optimizer_step_pre_hook(_before_step)
     register_optimizer_step_post_hook(_after_step)
     return at("start", -1, pid=os.getpid())
@@ -28,19 +29,38 @@ def connect(path: str) -> int:
 
 def at(point: str, epoch: int, **values: object) -> int:
     """Send a note, and return its stamp: a number that no other note of the trial has."""
-    print(json.dumps({"point": point, "epoch": epoch, **values}), file=_own.stream, flush=True)
+    print(json.dumps({"point": point, "epoch": epoch, "fold": _own.fold, **values}), file=_own.stream, flush=True)
     return int(_own.stream.readline())
 
 
-def stepped(epoch: int, model: torch.nn.Module, **setup: object) -> None:
+def enter_fold(fold: int) -> None:
+    _own.fold = fold
+
+
+def began(optimizer: torch.optim.Optimizer, made: int) -> None:
+    """Note the model with which the script means to train. made: the steps that it takes for done."""
+    at("training begins", -1, weight=_fingerprint(optimizer)["weight"], made=made)
+
+
+def stepped(
+    epoch: int, model: torch.nn.Module, batch: torch.Tensor, noise: torch.Tensor | None = None, **setup: object
+) -> None:
     """Note the last step, with all that it depended on. A step that has left the optimizer's state alone is a no-op."""
     setup |= {
+        "data": batch[0, 0].item(),
         "modes": [module.training for module in model.modules()],
         "requires_grad": [parameter.requires_grad for parameter in model.parameters()],
         **_own.group,
     }
     point = "no-op" if _own.before["momentum"] == _own.after["momentum"] else "step"
-    at(point, epoch, setup=setup, before=_own.before, after=_own.after)
+    number = None if noise is None else int(noise[0])
+    at(point, epoch, setup=setup, rows=_rows(batch), noise=number, before=_own.before, after=_own.after)
+
+
+def _rows(batch: torch.Tensor) -> list[int]:
+    """Return the numbers of a batch's rows. The data set may have scaled and shifted all columns."""
+    one, zero, number = batch[:, 0], batch[:, 6], batch[:, 7]
+    return (100 * (number - zero) / (one - zero)).round().int().tolist()
 
 
 def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:

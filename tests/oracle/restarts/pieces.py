@@ -84,6 +84,7 @@ class Output(NamedTuple):
 
     lines: str
     before_loop: str = ""
+    after_fold: str = ""
 
 
 OUTPUTS = {
@@ -113,5 +114,6 @@ OUTPUTS = {
     "logger": Output(
         "logger.warning(entry)",
         'logger = logging.getLogger("training")\nlogger.addHandler(logging.FileHandler(f"{desk}/logger.log"))',
+        "logger.handlers.clear()",
     ),
 }

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from oracle.restarts.habits import FOLDS, KEEPERS, NOISES, OUTER_LOOPS, RESUMES, SUMS
 from oracle.restarts.pieces import CHANGES, CONDITIONS, OUTPUTS, SCHEDULERS
 
 EPOCHS = 8
@@ -27,6 +28,7 @@ class Stop:
     """Steps that the second node otherwise makes before the first returns."""
     delay_s: float = 0.0
     """How long the script runs on from its point, so that a node's kill can fall into the node's own code."""
+    fold: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,6 +55,24 @@ class Plan:
     workers: int = 0
     spelling: tuple[str, ...] = ()
     """Words of `oracle.spelling`, and "function" for a pass in a function of its own."""
+    outer_loop: str = ""
+    """One of `OUTER_LOOPS`."""
+    noise: str = ""
+    """A key of `NOISES`."""
+    validation: str = ""
+    """A key of `SUMS`; empty: the score is the result of one call."""
+    keeper: str = ""
+    """A key of `KEEPERS`, which takes the place of the output "best"."""
+    by_steps: str = ""
+    """A key of `RESUMES`; empty: the script's checkpoint has its epoch."""
+
+    @property
+    def has_habits(self) -> bool:
+        return bool(self.outer_loop or self.noise or self.validation or self.by_steps)
+
+    @property
+    def resumes_within_epoch(self) -> bool:
+        return bool(self.by_steps and RESUMES[self.by_steps].rest)
 
     @property
     def steps(self) -> int:
@@ -91,6 +111,59 @@ def draw_plan(seed: int) -> Plan:
         workers=int(rng.random() < 0.08),
         spelling=tuple(filter(None, spelling)),
     )
+
+
+def draw_with_habits(seed: int) -> Plan:
+    """Return the plan of a seed with at least one of the habits of `oracle.restarts.habits`."""
+    rng, plan = random.Random(f"habits {seed}"), draw_plan(seed)
+    additions = (_add_outer_loop, _add_noise, _add_sum, _add_resume)
+    certain = rng.choice(additions)
+    for add in additions:
+        if add is certain or rng.random() < 0.25:
+            plan = add(rng, plan)
+    return plan
+
+
+def _add_outer_loop(rng: random.Random, plan: Plan) -> Plan:
+    name, stops = rng.choice(OUTER_LOOPS), plan.stops
+    if name in FOLDS and FOLDS[name].count > 1 and rng.random() < 0.7:
+        stop = _draw_stop(rng, rng.randrange(EPOCHS - 2), nodes=1)
+        stops = (*stops[: rng.choice([0, 1])], replace(stop, fold=1, of_all=False))
+    return replace(plan, outer_loop=name, stops=stops)
+
+
+def _add_noise(rng: random.Random, plan: Plan) -> Plan:
+    return replace(plan, noise=rng.choice(list(NOISES)))
+
+
+def _add_sum(rng: random.Random, plan: Plan) -> Plan:
+    plan = replace(plan, validation=rng.choice(list(SUMS)))
+    others = _without(plan.outputs, "best")
+    # A script that restores its best score by itself needs a fixed path, also under plain Python.
+    if plan.resumes or rng.random() < 0.3:
+        return replace(plan, outputs=(*others, "best"))
+    # The code after the loop cannot read the variables of a method.
+    return replace(plan, keeper=rng.choice(list(KEEPERS)), outputs=others, spelling=_without(plan.spelling, "method"))
+
+
+def _add_resume(rng: random.Random, plan: Plan) -> Plan:
+    plan = replace(plan, by_steps=rng.choice(list(RESUMES)), resumes=plan.resumes or rng.choice(["always", "by flag"]))
+    if plan.keeper:
+        plan = replace(plan, keeper="", outputs=(*plan.outputs, "best"))
+    if not plan.resumes_within_epoch:
+        return plan
+    # Under plain Python, such a script would run the code before the interrupted pass twice.
+    return replace(
+        plan,
+        before_pass=(),
+        after_pass=plan.before_pass + plan.after_pass,
+        schedule="exponential" if plan.schedule == "before the pass" else plan.schedule,
+        spelling=_without(plan.spelling, "function"),
+    )
+
+
+def _without(words: tuple[str, ...], unwanted: str) -> tuple[str, ...]:
+    return tuple(word for word in words if word != unwanted)
 
 
 def _draw_stop(rng: random.Random, epoch: int | None, nodes: int) -> Stop:

@@ -75,14 +75,14 @@ def _on_two_nodes(trial: Trial) -> Iterator[str]:
     plan, steps = trial.plan, [step for notes in trial.nodes.values() for step in _steps(notes)]
     sizes, slack = _sizes(steps), SHARED_STEPS * (1 + len(plan.stops))
     most = plan.steps * (1 if "--no-adascale" in plan.options else 2)  # with the gain, a step counts at least half
-    kept = len(steps) - len(_repeatable(trial))
+    kept = len(steps) - len(repeatable(trial))
     if min(sizes) < plan.steps / 2 or len(steps) < EPOCHS * plan.steps - slack or kept > EPOCHS * most + slack:
         yield f"epochs: the nodes have made {sizes} steps, plain Python {plan.steps} in each"
     begins = [(step, step["epoch"] * plan.steps) for step in steps]
     yield from _rates_by_step(trial, [(step, at - plan.steps // 2, at + plan.steps * 3 // 2) for step, at in begins])
 
 
-def _repeatable(trial: Trial) -> set[int]:
+def repeatable(trial: Trial) -> set[int]:
     """Return the stamps of the steps that kills may have cost two nodes."""
     notes = sorted((note for own in trial.nodes.values() for note in own), key=lambda note: note["stamp"])
     stops, lost = [note for note in trial.nodes["a"] if note["point"] in WAYS], []

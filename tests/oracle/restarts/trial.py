@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import hashlib
 import itertools
 import json
 import pickle
@@ -98,6 +99,16 @@ class Cluster:
     def _desk(self, name: str) -> Path:
         return self._nodes.folder / "files" / name
 
+    def _final_model(self, name: str) -> str:
+        """Return a digest of the run's model file; empty if the node has none."""
+        path = self._nodes.folder / "out" / name / "model.safetensors"
+        return hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else ""
+
+    def _script_target(self, name: str) -> int | None:
+        """Return the samples that the node has stored as the length of its script's loop; None without that file."""
+        path = self._nodes.folder / "out" / name / "run.json"
+        return json.loads(path.read_text()).get("script_target") if path.exists() else None
+
     # Answering scripts
 
     @contextlib.asynccontextmanager
@@ -127,6 +138,10 @@ class Cluster:
                 if name != "alone":
                     if note["point"] == "step" and note["epoch"] != epoch:
                         epoch, note["files"] = note["epoch"], read_desk(self._desk(name))
+                    elif note["point"] == "training ends":
+                        note["files"] = read_desk(self._desk(name))
+                    elif note["point"] == "start":
+                        note["model"] = self._final_model(name)
                     await self._delay(name, note)
                 if not writer.is_closing():
                     del self._waiting[name]
@@ -143,13 +158,16 @@ class Cluster:
             self._held.add(name)
         elif note["point"] == "step":
             self._returning -= {name} - self._stopping
-            await self._pace(name, note)
+            if not note["fold"] or name in self._stopping:  # no node waits for another in a later fold
+                await self._pace(name, note)
         await _until(lambda: name not in self._held)
 
     def _stop_is_due(self, note: Note) -> bool:
         if not (self._is_armed and self._stops) or note["point"] == "start":
             return False
         stop = self._stops[0]
+        if note["fold"] < stop.fold:
+            return False
         self._passed += stop.epoch is None or (note["epoch"], note["point"]) == (stop.epoch, stop.point)
         is_overdue = note["point"] == "step" and (stop.epoch is None or note["epoch"] > stop.epoch)
         return self._passed > stop.passed or is_overdue
@@ -186,7 +204,8 @@ class Cluster:
         await self._wait(lambda: all(map(self._has_ended, self._names)), "the end of the run")
         for name in self._names:
             code = await self._nodes.started[name].ended()
-            self._note(name, "exit", EPOCHS, code=code, files=read_desk(self._desk(name)))
+            results = {"model": self._final_model(name), "target": self._script_target(name)}
+            self._note(name, "exit", EPOCHS, code=code, files=read_desk(self._desk(name)), **results)
 
     async def _interrupt(self, stop: Stop) -> None:
         names = self._names if stop.of_all else "a"
@@ -194,7 +213,8 @@ class Cluster:
         self._stopping = set(names)
         await (self._stop(names) if stop.how == "stopped" else self._kill(names, stop))
         self._stopping = set()
-        if self._plan.cleans and stop is self._plan.stops[0] and "each" in self._plan.outputs:
+        is_first = stop is self._plan.stops[0] and not stop.fold
+        if self._plan.cleans and is_first and "each" in self._plan.outputs:
             (self._desk("a") / CLEANED).unlink(missing_ok=True)
             self._note("a", "cleaned")
         self._held |= set(names)
@@ -231,7 +251,7 @@ class Cluster:
 
     def _is_writing(self, name: str) -> bool:
         last = next(note for note in reversed(self.notes[name]) if note["point"] != "checkpoint")
-        return last["point"] in ("pass ends", "wrote")
+        return last["point"] in ("pass ends", "wrote", "saves")
 
     async def _start(self, names: str) -> None:
         """Start these nodes, and let the scripts go on once all of them run."""
