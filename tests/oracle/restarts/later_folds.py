@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterator
 from dataclasses import replace
 
+from oracle.restarts.habits import FOLDS
 from oracle.restarts.plan import EPOCHS, WAYS
 from oracle.restarts.trial import Trial
 from oracle.trial import Notes
@@ -24,7 +25,8 @@ def wrong_later_folds(trial: Trial) -> Iterator[str]:
     for name, notes in trial.nodes.items():
         joined, outside = _split(notes, trial.logs[name])
         later = [note for note in joined if note.get("fold")]
-        if later and any(note["point"] == "start" and note["stamp"] > _first_step(later) for note in joined):
+        has_joined_again = any(note["point"] == "start" and note["stamp"] > _first_step(later) for note in joined)
+        if has_joined_again and FOLDS[trial.plan.outer_loop].has_same_calls:
             yield f"folds: {name} has restarted in a later fold, and no warning says that it stays outside the run"
         if outside and not any(note["point"] == "training ends" for note in joined):
             yield f"folds: {name} has left the run before the run's training had ended"

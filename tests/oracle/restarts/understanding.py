@@ -76,15 +76,18 @@ def _wrong_noise(plan: Plan, notes: Notes) -> Iterator[str]:
 
 
 def _repeated_rows(trial: Trial) -> Iterator[str]:
-    """Yield a fault if the nodes have trained the same rows within their epochs, instead of sharing them."""
+    """Yield a fault if the nodes have trained the same rows, instead of sharing them.
+
+    A node may train a row just before or after that row's epoch, so only the whole run's count is exact.
+    """
     plan = trial.plan
     if plan.nodes == 1 or "--no-adascale" not in plan.options:  # the gain's extra samples repeat rows
         return
     lost = repeatable(trial)
     steps = [note for notes in trial.nodes.values() for note in notes if note["point"] == "step"]
-    visits = Counter((step["epoch"], row) for step in steps if step["stamp"] not in lost for row in step["rows"])
-    repeated = sum(visits.values()) - len(visits)
+    visits = Counter(row for step in steps if step["stamp"] not in lost for row in step["rows"])
+    repeated = sum(max(0, count - EPOCHS) for count in visits.values())
     # A script that resumes within an epoch chooses the remaining rows by itself.
     allowed_steps = plan.steps * len(plan.stops) if plan.resumes_within_epoch else 0
     if repeated > BATCH * (allowed_steps + SHARED_STEPS * (1 + len(plan.stops))):
-        yield f"rows: the nodes have trained {repeated} rows a second time within their epochs"
+        yield f"rows: the nodes have had {repeated} samples of rows that they had trained {EPOCHS} times already"

@@ -82,7 +82,7 @@ def test_a_node_must_not_share_the_noise(numbers: list[int], kinds: set[str]) ->
 @pytest.mark.parametrize(("first_of_b", "kinds"), [(48, set()), (0, {"rows"})])
 def test_two_nodes_must_not_train_the_same_rows(first_of_b: int, kinds: set[str]) -> None:
     def steps(first: int) -> Notes:
-        return [{"point": "step", "epoch": 0, "rows": range(row, row + 4)} for row in range(first, first + 48, 4)]
+        return [{"point": "step", "rows": range(row, row + 4)} for row in range(first, first + 48, 4)] * EPOCHS
 
     plan = Plan(nodes=2, options=("--no-adascale",))
     assert misunderstood(plan, summary(plan), a=steps(0), b=steps(first_of_b)) == kinds
