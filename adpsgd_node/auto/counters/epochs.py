@@ -60,6 +60,8 @@ class EpochLoop:
         self.place = ""
         """File and line of the loop over epochs, or else of the outermost loop; empty if no source shows a loop."""
         self._passes, self._reading = passes, reading
+        self._index_depth: int | None = None
+        """Number of loops around `numbers_batches`."""
         self._outermost: Site | None = None
         self._site: Site | None = None
         """The site of the loop over epochs; None once that loop has proven not to be plain."""
@@ -78,11 +80,15 @@ class EpochLoop:
             if one.running.scope.file == file and is_at_header(one.node, line) and (depth or not wrappers)
         )
         self.depth = next(headers, None)
-        if self.depth is None and self._reading and len(stack.loops) > 1 and _begins_pass_in_each_round(stack):
-            self.numbers_batches = stack.loops[1].site
+        if self.depth is None and self._reading:
+            # A loop over stages may be around the loop over epochs.
+            depths = (depth for depth in range(1, len(stack.loops)) if _begins_pass_in_each_round(stack, depth))
+            self._index_depth = next(depths, None)
+        if self._index_depth is not None:
+            self.numbers_batches = stack.loops[self._index_depth].site
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
-        self.place = stack.epoch_loop(self.depth).place if stack.loops else ""
+        self.place = stack.epoch_loop(self.depth or self._index_depth).place if stack.loops else ""
         self.around_step = {one.key for one in stack.loops}
         self._begin_stage(stack)
 
@@ -115,7 +121,8 @@ class EpochLoop:
             ended = this
             return False
 
-        index.has_batch, index.reads_data, self.depth, self.numbers_batches = has_batch, True, 1, None
+        index.has_batch, index.reads_data = has_batch, True
+        self.depth, self.numbers_batches = self._index_depth, None
         return True
 
     def note_main(self, main: Site) -> None:
@@ -123,7 +130,7 @@ class EpochLoop:
         index, shape = self.numbers_batches, self._passes.shape
         self.ends_rounds = index is not None and index is not main
         if self.ends_rounds and index and shape and index.length == shape.length:
-            self.depth = 1
+            self.depth = self._index_depth
 
     def end_round(self) -> None:
         """Make the present value of `numbers_batches` the last of its lap, as the pass has only padding left."""
@@ -182,9 +189,9 @@ class EpochLoop:
             self.epochs = this.epoch + 1 + site.length - site.counted
 
 
-def _begins_pass_in_each_round(stack: Stack) -> bool:
-    """Return whether the script calls `iter` between its two outermost loops."""
-    outer, inner = stack.loops[:2]
+def _begins_pass_in_each_round(stack: Stack, depth: int) -> bool:
+    """Return whether the script calls `iter` just outside the loop that has `depth` loops around it."""
+    outer, inner = stack.loops[depth - 1 : depth + 1]
     between = stack.frames[stack.frames.index(outer.running) + 1 : stack.frames.index(inner.running) + 1]
     nodes = set(walk([*outer.node.body, *(statement for one in between for statement in one.scope.node.body)]))
     return any(isinstance(one, ast.Call) and called_name(one) == "iter" for one in nodes - set(walk([inner.node])))

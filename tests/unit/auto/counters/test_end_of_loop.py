@@ -166,6 +166,22 @@ def test_unless_its_index_is_named_that_range_ends_with_the_pass(counted, data: 
     assert counted.steps == pytest.approx((80 - before) / (1 + others), abs=2)
 
 
+@pytest.mark.parametrize("before", [0, 50])
+def test_that_range_also_ends_with_the_pass_within_a_loop_over_stages(counted: CountedScript, before: int) -> None:
+    source = """
+        for stage in range(2):
+            for epoch in range(2):
+                batches = iter(loader)
+                for index in range(len(loader)):
+                    next(batches)
+                    train()
+                note((stage, epoch))
+        """
+    counted.run(source, samples=20, before=before)
+    assert counted.noted == [(0, 0), (0, 1), (1, 0), (1, 1)]
+    assert counted.steps == pytest.approx((80 - before) / 2, abs=2)
+
+
 @pytest.mark.parametrize(("before", "limit"), [(0, 70), (30, 70), (50, 70), (0, 1000), (50, 1000)])
 @pytest.mark.parametrize("loop", [("range(len(loader))", "next(batches)"), ("enumerate(loader)", "pass")])
 def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted, loop, before: int, limit: int) -> None:
