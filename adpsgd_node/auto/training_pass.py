@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 
 from adpsgd_node.auto.early_pass import EarlyPass
-from adpsgd_node.source.frames import running_frames
+from adpsgd_node.source.frames import Running, running_frames
+from adpsgd_node.source.loops import range_bounds, rounds_of
 from adpsgd_node.source.syntax import is_at_header
 from adpsgd_node.trainer.data.order import length_of
 
@@ -18,7 +19,8 @@ def enclosing_pass(passes: Sequence[EarlyPass]) -> EarlyPass | None:
 
     passes: the open passes, that with the latest batch first.
     """
-    for running in running_frames():
+    frames = running_frames()
+    for running in frames:
         for loop in reversed(running.loops):
             of_loop = [
                 early
@@ -28,7 +30,16 @@ def enclosing_pass(passes: Sequence[EarlyPass]) -> EarlyPass | None:
             if of_loop:
                 # A generator around the loader may mix noise in by `next`. And the shortest loader ends a `zip`.
                 return min(of_loop, key=lambda early: (not early.is_looped_over, length_of(early.loader) or math.inf))
-    return None
+    return _counted_pass(passes, frames)
+
+
+def _counted_pass(passes: Sequence[EarlyPass], frames: Sequence[Running]) -> EarlyPass | None:
+    """Return the pass whose batches the innermost loop counts, as in `for index in range(len(loader)): next(it)`."""
+    running = next((running for running in frames if running.loops), None)
+    if running is None or not range_bounds(running.loops[-1]):
+        return None
+    rounds = rounds_of(running.loops[-1], running)
+    return next((early for early in passes if rounds and length_of(early.loader) == rounds), None)
 
 
 def zipped_with(loader: object, passes: Sequence[EarlyPass]) -> list[EarlyPass]:
