@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from adpsgd_node.auto import children
+from adpsgd_node.auto.counters.site import SCRIPT
 from adpsgd_node.config import script_folder
 from adpsgd_node.resume.files.file_watch import WATCHED
 from adpsgd_node.resume.training_record import (
@@ -47,6 +48,7 @@ class Trainings:
         present_round = digest_of(repetition.values) if origin in self._record.origins else ""
         if why := self._record.why_not_of_run(origin, present_round):
             self.stays_outside = True
+            SCRIPT.is_outside_run = True
             children.stop_watching()
             WATCHED.script_stays_outside()
             tell_daemon(
@@ -76,6 +78,7 @@ class Trainings:
 
     def ended(self) -> None:
         """Record that the run's training is over. The script may be stopped before it begins its next one."""
+        SCRIPT.is_outside_run = True
         self._change(ended_round=self._round)
 
     def began_later(self, calls: Calls) -> None:

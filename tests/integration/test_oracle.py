@@ -10,7 +10,7 @@ from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.restarts import judge as restart_judge
 from oracle.restarts import trial as restart_trial
-from oracle.restarts.plan import Stop, draw_plan
+from oracle.restarts.plan import Plan, Stop, draw_plan, draw_with_habits
 from oracle.trial import run
 
 from support.node_process import Nodes
@@ -36,6 +36,10 @@ HARD_RESTARTS = {
     "a newer plateau": 40,
     "a checkpoint that leaves nothing to train": 378,
     "a replayed cut by hand before the cuts of a plateau": 235,
+}
+HARD_HABITS = {
+    "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
+    "noise in a loop that counts its batches": Plan(noise="an object", spelling=("next",)),
 }
 
 
@@ -68,6 +72,20 @@ async def test_a_script_that_is_killed_just_before_it_saves_a_best_model_saves_i
 async def test_a_script_may_be_stopped_or_killed_at_any_point(nodes: Nodes, seed: int) -> None:
     trial = await restart_trial.run(draw_plan(seed), nodes)
     assert not restart_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", slices(200, at_once=1, always=3))
+async def test_outer_loops_second_loaders_sums_and_resumes_do_not_mislead_a_restart(nodes: Nodes, seed: int) -> None:
+    trial = await restart_trial.run(draw_with_habits(seed), nodes)
+    assert not restart_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plan", HARD_HABITS.values(), ids=HARD_HABITS)
+async def test_a_script_with_a_hard_habit_trains_what_plain_python_does(nodes: Nodes, plan: Plan) -> None:
+    trial = await restart_trial.run(plan, nodes)
+    assert not restart_judge.judge(trial).wrong, trial.logs["a"]
 
 
 @pytest.mark.slow

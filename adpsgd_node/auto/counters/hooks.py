@@ -91,7 +91,9 @@ def handle() -> None:
 
 def cycle(function: Any) -> Any:
     """Return what the script calls in place of a function that it knows as `cycle`."""
-    return function if is_compiling() or function is not itertools.cycle else _cycle
+    if is_compiling() or function is not itertools.cycle or SCRIPT.is_outside_run:
+        return function
+    return _cycle
 
 
 def _cycle(iterable: Any) -> Iterator[Any]:

@@ -167,6 +167,8 @@ class ScriptState:
     """None until the script has joined."""
     epoch_loop: str = ""
     """The key of the running loop over epochs, if its epochs are recorded; else empty."""
+    is_outside_run: bool = False
+    """Whether all that the script trains from here on is outside the run, as a later fold is."""
 
 
 SITES: dict[str, Site] = {}
