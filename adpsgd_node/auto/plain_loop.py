@@ -47,6 +47,8 @@ from adpsgd_node.auto.early_pass import EarlyPass
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.lost_features import LOST
+from adpsgd_node.auto.means import hooks as mean_hooks
+from adpsgd_node.auto.means.share import Shares
 from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.second_model import SecondModel
@@ -379,6 +381,7 @@ class ScriptWatch:
         around_pass = zipped[0].around if zipped else []
         loop = self._join_run(optimizers, loader, around_pass)
         loop.place.around_pass = around_pass
+        mean_hooks.shares = Shares(loop, loader)
         self._data = loader.dataset
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         if len(zipped) <= 1:

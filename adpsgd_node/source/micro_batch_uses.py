@@ -217,6 +217,18 @@ class Uses:
                     return False
         return statement not in self._once
 
+    def is_periodic(self, statement: ast.stmt) -> bool:
+        """Return whether a statement runs once in a step or in a period, however many micro-batches are left out."""
+        region = self._candidate.region
+        if region not in self._source.above(statement):
+            return False
+        for node in takewhile(lambda one: one is not region, self._source.above(statement)):
+            if isinstance(node, ast.If) and not self._source.calls([node], "backward"):
+                is_modular = any(map(is_modulo, with_definitions(node.test, region.body)))
+                if is_modular or self._tests_position(node.test):
+                    return True
+        return statement in self._once
+
     def weighted_sums(self, is_of_batch: Callable[[ast.expr], bool]) -> Iterator[tuple[ast.expr, bool]]:
         """Yield the `amounts` that the script's logs need weighted, each with whether that includes whole numbers.
 

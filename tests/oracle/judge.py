@@ -80,7 +80,7 @@ CAVEATS = (
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
         r"len\(loader\)",
-        lambda habits: habits.mean_by_len or habits.loop == "by len",
+        lambda habits: (habits.mean_by_len and habits.joins != "auto") or habits.loop == "by len",
         lambda habits: _AMOUNTS if habits.loop == "by len" else {"mean"},
     ),
     Caveat(

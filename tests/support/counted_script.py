@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 from adpsgd_node.auto.counters import advice, hooks, repeat, rewriting, site
 from adpsgd_node.auto.counters.epochs import place_of_reading
 from adpsgd_node.auto.counters.following import CounterDriver
+from adpsgd_node.auto.means import hooks as mean_hooks
+from adpsgd_node.auto.means.share import Shares
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.resume.epochs import view
@@ -30,6 +32,8 @@ class CountedScript:
         self.script, self._patch, self._path = script, patch, folder / "train.py"
         self.replays = True
         """Whether a restarted script replays all trained epochs, as with `--replay-epochs`."""
+        self.loader_options: dict[str, Any] = {}
+        """Further arguments of the DataLoader, such as its `batch_size`."""
         self.noted: list[Any] = []
         self.noted_after_finish: list[Any] = []
         self.warnings: list[str] = []
@@ -73,7 +77,12 @@ class CountedScript:
                 reading[:] = place_of_reading()[1:]
             return torch.tensor(batch)
 
-        loader = self._node.loader(DataLoader(range(samples), collate_fn=collate)) if samples else loop.count_by_steps()
+        loader = (
+            self._node.loader(DataLoader(range(samples), collate_fn=collate, **self.loader_options))
+            if samples
+            else loop.count_by_steps()
+        )
+        self._patch.setattr(mean_hooks, "shares", Shares(loop, loader) if samples else None)
         loop.drive_by(CounterDriver(loop, reading, lambda _: None))
         variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self.note}
         variables |= {"train": self.train, "backward": lambda: script.backward([0]), "update": script.step}

@@ -48,6 +48,7 @@ from adpsgd_node.auto import batches
 from adpsgd_node.auto.counters import early_stopping, hooks
 from adpsgd_node.auto.counters.repeat import REPEATABLE
 from adpsgd_node.auto.counters.site import LEAVABLE, SITES, Site
+from adpsgd_node.auto.means.rewriting import MeanRewriter
 from adpsgd_node.auto.micro_batches.rewriting import MicroBatchRewriter
 from adpsgd_node.config import auto_options
 from adpsgd_node.settings.auto_options import NO_COUNTER, names_variable
@@ -127,12 +128,14 @@ def rewritten(source: bytes, path: str, module: str) -> CodeType | None:
         tree, counters = parse(source, path), auto_options().counter
         may_divide = NO_COUNTER not in counters and may_accumulate(source)
         micro_batches = MicroBatchRewriter(tree, path) if may_divide else None
+        means = None if NO_COUNTER in counters else MeanRewriter(tree, path, micro_batches)
         shares = batches.rewrite(tree, module)
         rewriter = _Rewriter(tree, path, module, counters)
         SOURCES[path] = source
         if NO_COUNTER not in counters:
             rewriter.visit(tree)
         shares |= micro_batches is not None and micro_batches.rewrite()
+        shares |= means is not None and means.rewrite()
         rewriter.rewrite_exits(tree)
         if rewriter.changed:
             add_import(tree, hooks.__name__, _HOOKS)

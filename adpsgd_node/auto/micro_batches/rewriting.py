@@ -43,6 +43,19 @@ class MicroBatchRewriter(ast.NodeTransformer):
             add_import(self._tree, hooks.__name__, _HOOKS)
         return bool(self._found)
 
+    def place_of(self, increment: ast.stmt, amount: ast.expr) -> tuple[str, int | None]:
+        """Return the key of the loop whose divided steps may weight an increment, and the number of its amount.
+
+        The number is None for an increment that runs once in a step or period. The key is empty if no step weights it.
+        """
+        for candidate, uses in self._found:
+            key = key_of(self._path, candidate.region)
+            if amount in uses.amounts:
+                return key, uses.amounts.index(amount)
+            if uses.is_periodic(increment):
+                return key, None
+        return "", None
+
     def visit(self, node: Any) -> Any:
         self.generic_visit(node)
         if node in self._wrappers:

@@ -93,6 +93,10 @@ class Order(ABC):
     def indices(self, spans: Spans) -> Any:
         """Return this rank's indices of the data set for a batch, in the form in which the sampler yields them."""
 
+    def samples_in(self, spans: Spans) -> int:
+        """Return the samples that all ranks together get in a batch."""
+        return sum(map(len, spans))
+
     def whole(self, epoch: int, place: DataParallelRank = ALONE) -> Iterator[Any]:
         """Yield the indices of all batches of an epoch, beginning with the even share of the node at `place`."""
         first, end = epoch * self.size, (epoch + 1) * self.size
@@ -182,13 +186,18 @@ class ShuffledOrder(Order):
                 samples += self._at(span.start, span.stop)
             else:
                 samples += [int(self._even(position // self.size)[position % self.size]) for position in span]
-        if (count := len(samples)) < self.batch and count != (self.batch if self._drops else self._tail):
+        if (count := len(samples)) < self.batch and count < self.samples_in(spans):
             samples += self._at(spans[-1].stop, spans[-1].stop + self.batch - count)
         if self._rank.count == 1:
             return samples
         # Repeat samples until all ranks get equally many.
         samples += (samples * self._rank.count)[: -len(samples) % self._rank.count]
         return samples[self._rank.index :: self._rank.count]
+
+    def samples_in(self, spans: Spans) -> int:
+        """Return the size to which `indices` fills a batch up."""
+        is_last_batch = not self._drops and super().samples_in(spans) == self._tail
+        return self._tail if is_last_batch else self.batch
 
     def _at(self, start: int, stop: int) -> list[int]:
         """Return the data set's indices at the positions from `start` to `stop`."""
