@@ -14,6 +14,7 @@ report (`BackwardLoss`), and notices training without an optimizer of torch (`Fo
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import itertools
 import weakref
@@ -50,6 +51,7 @@ from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.auto.means import hooks as mean_hooks
 from adpsgd_node.auto.means.share import Shares
 from adpsgd_node.auto.micro_batches.window import STEP
+from adpsgd_node.auto.missed_epochs import MissedEpochs
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.auto.summary import Subject, Summary, subject_of
@@ -75,6 +77,7 @@ from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import (
     Node,
+    announce_epochs,
     before_load,
     finish_for,
     loop_of,
@@ -237,6 +240,7 @@ class ScriptWatch:
         when_agreed(node, lambda _: self._trainings.ended())
         if self._loop.rank.index == 0:
             self._loop.summarize = Summary(self._loop, subject).update
+            self._loop.pass_watcher = SAVED.missed = MissedEpochs(self._loop, functools.partial(announce_epochs, node))
 
     def _training_begins(self, calls: Calls) -> None:
         """Note that the script creates an optimizer for a model, or starts a Trainer."""

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from adpsgd_node.auto.agreed_weights import AgreedWeights
+    from adpsgd_node.auto.missed_epochs import MissedEpochs
     from adpsgd_node.trainer.node import Node
 
 MAX_FILES = 16
@@ -49,6 +50,8 @@ class SavedModels:
         self._node: Node | None = None
         self._model: nn.Module | None = None
         self._agreed: AgreedWeights | None = None
+        self.missed: MissedEpochs | None = None
+        """The epochs that the script has missed; None before it has joined, and on ranks other than 0."""
         self._loaded_early = False
         """Whether the script has loaded other weights between its last step and the agreement."""
         self.is_closed = False
@@ -107,7 +110,11 @@ class SavedModels:
         from adpsgd_node.trainer.node import final_result
         from adpsgd_node.trainer.reporting.warning import inform, warn
 
-        if (node := self._node) is None or (result := final_result(node)) is None or result.members < 2:
+        if (node := self._node) is None or (result := final_result(node)) is None:
+            return
+        if succeeded and not result.best:  # else the run has kept the best model of all nodes
+            self._warn_of_missed_epochs(node)
+        if result.members < 2:
             return
         saves = self._models or [save for save in self._others if self._may_be_model(save.path)]
         last = next((save for save in reversed(saves) if os.path.exists(save.path)), None)
@@ -126,6 +133,19 @@ class SavedModels:
         is_meant_as_final = last.step == node.step and not result.best and node.progress.fraction in (0, 1)
         tell = warn if is_meant_as_final else inform
         tell(f"the script's last saved model, {last.path}, {when}, so it is this node's own model. {where}")
+
+    def _warn_of_missed_epochs(self, node: Node) -> None:
+        """Warn if the script has chosen a best model without some epochs. The nodes that had these may have left."""
+        from adpsgd_node.trainer.node import announced_epochs
+        from adpsgd_node.trainer.reporting.warning import warn
+
+        if self.missed is None or not self.missed.gaps:
+            return
+        has_saved = bool(self._models) or any(self._may_be_model(save.path) for save in self._others)
+        goes_back = bool(self._other_weights(self._models[-1] if self._models else None))
+        # A restarted script may save nothing, as the best model from its earlier start is never surpassed.
+        if goes_back or self.missed.script_keeps_best(has_saved=has_saved):
+            warn(self.missed.warning(announced_epochs(node), node.name))
 
     def _other_weights(self, last: _Save | None) -> str:
         """Return where the script has put other weights in place of its trained ones; empty if it has not."""

@@ -17,6 +17,7 @@ from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.run.best import MAX_KEY, Best, Choice, best_of
+from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
 from adpsgd_node.core.run.run_state import (
     NOTHING_KNOWN,
     AskedTarget,
@@ -119,6 +120,7 @@ def encode_run(record: RunRecord) -> bytes:
         "reference_epoch_steps": state.reference_epoch_steps,
         "reference_steps": state.reference_steps,
         "reference_rows": state.reference_rows,
+        "had": list(map(astuple, state.had)),
         "left_open": record.open_revision,
         "asked": record.asked and {name: value or 0 for name, value in asdict(record.asked).items()},
         "checkpoints": record.checkpoints,
@@ -150,6 +152,7 @@ def decode_run(data: bytes) -> RunRecord:
             order_seed=read.count("order_seed", MAX_ORDER_SEED),
             choice=Choice(_revision(choice), _best(choice)) if choice.values else None,
             best=_best(read),
+            had=_had(read),
             best_since=read.count("best_since"),
             earlier_target=read.count("earlier_target"),
             target_steps=read.count("target_steps"),
@@ -209,6 +212,11 @@ def _asked(read: JsonFields) -> AskedTarget | None:
 def _plateau(read: JsonFields) -> Plateau | None:
     cuts, calls, bad, cooldown = (read.count(key, MAX_REVISION) for key in ("cuts", "calls", "bad", "cooldown"))
     return Plateau(cuts, calls, bad, cooldown, read.number("best"), abs(read.number("rate"))) if calls else None
+
+
+def _had(read: JsonFields) -> tuple[EpochSpan, ...]:
+    rows = read.rows("had", "first", "end", "node")
+    return longest_of(EpochSpan(row.count("first"), row.count("end"), row.name("node")) for row in rows)
 
 
 def _best(read: JsonFields) -> tuple[Best, ...]:

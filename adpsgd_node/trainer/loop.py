@@ -112,6 +112,14 @@ class LoopListener(Protocol):
     def before_finish(self) -> None: ...
 
 
+class PassWatcher(Protocol):
+    """What `--auto` hears of the training passes of any loop, also a Trainer's."""
+
+    def note(self, this: Pass) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class Loop:
     """The training loop of one script, from `join` on.
 
@@ -142,6 +150,7 @@ class Loop:
         self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""
         self.listener: LoopListener | None = None
+        self.pass_watcher: PassWatcher | None = None
         self.summarize: Callable[[bool], int] | None = None
         """Updates the summary of `--auto`, given whether the loop is over; returns the steps until the next call."""
         self._summary_step = 0
@@ -288,6 +297,8 @@ class Loop:
         """
         if not torch.is_grad_enabled() or (self.steps.detached and not self._finished):
             return None
+        if self.pass_watcher is not None and self.passes.current is not None:
+            self.pass_watcher.note(self.passes.current)
         rest = self.passes.shape
         # If the next pass is as short as the supposed rest of an epoch, the data itself has shrunk.
         if isinstance(rest, RestOrder) and order is not None and order.size in (rest.size, rest.rest_size):
@@ -514,6 +525,7 @@ class Loop:
         evidence = {"epoch": self.passes.epoch, "own_steps": self.steps.made, "run": self.run()}
         log_decision(f"the node finishes, because {reason.value}", evidence)
         self._end_summary()
+        self._close_pass_watcher()
         self.passes.finish()
         self.check.loop_ended()
         self.driver.loop_ended()
@@ -531,6 +543,7 @@ class Loop:
             optimizers, which make further steps on that loader no-op steps.
         """
         self._end_summary()
+        self._close_pass_watcher()
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
         self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
@@ -556,6 +569,11 @@ class Loop:
         if self.summarize is not None:
             self.summarize(True)
             self.summarize = None
+
+    def _close_pass_watcher(self) -> None:
+        if self.pass_watcher is not None:
+            self.pass_watcher.close()
+            self.pass_watcher = None
 
     def _has_batch(self, drawing: Drawing) -> bool:
         """Return whether a pass has another batch, and prepare for that batch or for the end of the pass."""

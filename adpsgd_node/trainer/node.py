@@ -29,7 +29,8 @@ from adpsgd_node.checkpoint.best_file import read_best
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.rate_scale import rate_scale
-from adpsgd_node.errors import AdpsgdError, ConfigError, DisagreementError, TrainerError
+from adpsgd_node.core.run.epoch_spans import EpochSpan
+from adpsgd_node.errors import AdpsgdError, ConfigError, DaemonLostError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import DataParallelRank, read_place
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
@@ -72,7 +73,7 @@ from adpsgd_node.trainer.reporting.script_log import NoticedPauses, ScriptLog, b
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.step import AVERAGING, Step
 from adpsgd_node.trainer.training import Restored, Training
-from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, FinalConsensus, Saved
+from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, EpochsHad, FinalConsensus, Saved
 
 Loader = TypeVar("Loader")
 
@@ -855,6 +856,18 @@ def before_load(node: Node, report_loss: Callable[[], None]) -> None:
 def when_agreed(node: Node, agreed: Callable[[bool], None]) -> None:
     """Call `agreed` once the script has the run's model, with whether it had loaded weights after its last step."""
     node._on_agreed.append(agreed)
+
+
+def announce_epochs(node: Node, first: int, end: int) -> None:
+    """Tell the other nodes that the script has had the epochs from `first` up to `end`."""
+    if os.getpid() == node._pid:
+        with contextlib.suppress(DaemonLostError):  # the next step reports that
+            node._connection.link.send(EpochsHad(first, end))
+
+
+def announced_epochs(node: Node) -> tuple[EpochSpan, ...]:
+    """Return the epochs that the scripts of some nodes have had; nothing before the nodes have agreed."""
+    return () if node._agreed is None else node._agreed.had
 
 
 def add_remark(node: Node, remark: str) -> None:

@@ -40,6 +40,7 @@ from adpsgd_node.core.membership.packet import (
 )
 from adpsgd_node.core.rate_history import REPORTED_SPANS, RateSpan
 from adpsgd_node.core.run.best import MAX_BEST, Best, Choice, best_of
+from adpsgd_node.core.run.epoch_spans import MAX_SPANS, EpochSpan, longest_of
 from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES, ProgressEntry
 from adpsgd_node.core.run.run_state import (
     NOTHING_KNOWN,
@@ -94,10 +95,11 @@ DIGEST_LENGTH = 64
 """Length of a SHA-256 in hexadecimal digits."""
 
 _REVISION = at_most(limits.MAX_REVISION)
-_BEST = form(Best, score=FINITE, samples=TOTAL, node=NAME)
+BEST = form(Best, score=FINITE, samples=TOTAL, node=NAME)
+EPOCH_SPANS = many(form(EpochSpan, first=TOTAL, end=TOTAL, node=NAME), MAX_SPANS).after_read(longest_of)
 _CHOSEN: Rule[tuple[Best, ...]] = Rule(  # a choice has one evaluation or none
-    lambda choice, path: (_BEST.read(choice.best, f"{path}.best"),) if choice.HasField("best") else (),
-    lambda best: {"best": _BEST.write(best[0])} if best else {},
+    lambda choice, path: (BEST.read(choice.best, f"{path}.best"),) if choice.HasField("best") else (),
+    lambda best: {"best": BEST.write(best[0])} if best else {},
     inline=True,
 )
 
@@ -145,7 +147,7 @@ _STATE = form(
         node=NAME.or_empty().at("kept_by"),
     ).inlined(),
     choice=form(Choice, revision=_REVISION, best=_CHOSEN),
-    best=many(_BEST, MAX_BEST).after_read(best_of),
+    best=many(BEST, MAX_BEST).after_read(best_of),
     earlier_target=TOTAL,
     best_since=TOTAL,
     target_steps=TOTAL,
@@ -154,6 +156,7 @@ _STATE = form(
     reference_epoch_steps=COUNT,
     reference_steps=COUNT,
     reference_rows=COUNT,
+    had=EPOCH_SPANS,
     plateau=form(
         Plateau, cuts=_REVISION, calls=_REVISION, bad=_REVISION, cooldown=_REVISION, best=FINITE, rate=NOT_NEGATIVE
     ),

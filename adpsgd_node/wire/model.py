@@ -22,13 +22,14 @@ from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal
+from adpsgd_node.core.run.best import Best, Handover
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.core.tensor import DIGEST_BYTES, MAX_SAMPLE_BYTES, SampleKind, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.chunk import DATA_ALIGNMENT, MAX_LENGTH_BYTES, encode_varint, read_varint
-from adpsgd_node.wire.membership import COMPARED, REFUSAL, RUN
+from adpsgd_node.wire.membership import BEST, COMPARED, REFUSAL, RUN
 from adpsgd_node.wire.rule import (
     AS_IS,
     CHUNK_BYTES,
@@ -129,6 +130,8 @@ class OfferRequest:
     """Whether `compared` describes the model after the last step; otherwise the model with which the script began."""
     wants_samples: bool = False
     """Whether to send samples of the tensors, too, if the digests differ."""
+    hand_over: Annotated[Best | None, BEST] = None
+    """The evaluation whose model the peer is to fetch and keep, as the caller leaves the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,6 +160,8 @@ class OfferResponse:
     """Samples of the run that its live model has seen, as far as the answering node knows."""
     samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
     """Values of the tensors in `compared_tensors`, if the caller wants them. Earlier versions send none."""
+    handover: Annotated[Handover, enum_member(Handover)] = Handover.UNKNOWN
+    """The answer to `hand_over`."""
 
 
 encode_offer_request, decode_offer_request = coder(model_pb2.OfferRequest, form(OfferRequest), limits.MAX_MESSAGE_BYTES)

@@ -21,15 +21,17 @@ from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
 from adpsgd_node.core.joining.project_code import MAX_FILES
+from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
 from adpsgd_node.wire import check
 from adpsgd_node.wire.code import decode_imported
 from adpsgd_node.wire.limits import MAX_DIMENSIONS
+from adpsgd_node.wire.membership import EPOCH_SPANS
 from adpsgd_node.wire.model import SAMPLES, TENSOR, digests
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
-from adpsgd_node.wire.v1 import model_pb2
+from adpsgd_node.wire.v1 import membership_pb2, model_pb2
 
 MAX_FRAME_BYTES = 64 << 20
 """Longest control frame; the largest is `Attach` with its tensors."""
@@ -63,6 +65,7 @@ _TYPES: dict[object, dict[str, Any]] = {
     bytes: {"type": Field.TYPE_BYTES},
     TensorSpec: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSpec"},
     TensorSample: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSample"},
+    EpochSpan: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.EpochSpan"},
     Mapping[str, bytes]: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorDigest"},
 }
 _FREE_NUMBERS = range(20_000, 1 << 28)
@@ -76,7 +79,8 @@ def private_proto(name: str, group: str, kinds: Mapping[str, type]) -> type[Mess
     finds a frame that has changed to be unknown, and never takes one of its fields for another.
     """
     package = f"adpsgd.private.{name.lower()}"
-    file = FileDescriptorProto(name=name, package=package, syntax="proto3", dependency=[model_pb2.DESCRIPTOR.name])
+    dependencies = [model_pb2.DESCRIPTOR.name, membership_pb2.DESCRIPTOR.name]
+    file = FileDescriptorProto(name=name, package=package, syntax="proto3", dependency=dependencies)
     frame = file.message_type.add(name=name, oneof_decl=[{"name": group}])
     for field_name, kind in kinds.items():
         hints = enumerate(get_type_hints(kind).items(), 1)
@@ -287,6 +291,8 @@ class Agreed:
     result."""
     written: str = ""
     """The final model's file if that was written before this script started, and must stay as it is; else empty."""
+    had: Annotated[tuple[EpochSpan, ...], EPOCH_SPANS] = ()
+    """See `RunState.had`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,13 +336,34 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
+class EpochsHad:
+    """Trainer -> daemon, while it trains: the script's latest epochs without a gap; see `EpochSpan`."""
+
+    first: Annotated[int, TOTAL]
+    end: Annotated[int, TOTAL]
+
+
+@dataclass(frozen=True, slots=True)
 class DataRead:
     """Trainer -> daemon, while it trains: the sums of a few samples of the training set, to compare with peers."""
 
     sums: Annotated[tuple[float, ...], many(AS_IS, MAX_NUMBERS)] = ()
 
 
-TrainerFrame = Attach | Attached | Ready | Go | FinalConsensus | Agreed | Saved | Failed | DataRead | EndRun | Evaluated
+TrainerFrame = (
+    Attach
+    | Attached
+    | Ready
+    | Go
+    | FinalConsensus
+    | Agreed
+    | Saved
+    | Failed
+    | DataRead
+    | EndRun
+    | Evaluated
+    | EpochsHad
+)
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(TrainerFrame)}
 _FRAME: Rule[TrainerFrame] = one_of(

@@ -7,6 +7,7 @@ it never returns.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -39,6 +40,17 @@ class Choice:
     """Revision of the run's target at that time. Another target needs another choice."""
     best: tuple[Best, ...] = ()
     """The evaluation whose model it is. Empty if none is left: the nodes then end with the model that they agree on."""
+
+
+class Handover(enum.IntEnum):
+    """A node's answer to a leaving one that asks it to keep the best model. The numbers are those of the schema."""
+
+    UNKNOWN = 0
+    """It was not asked, or is of a version that cannot take the model."""
+    FETCHING = 1
+    KEPT = 2
+    """It has this model, or a better one."""
+    FAILED = 3
 
 
 def best_of(*evaluations: Iterable[Best], since: int = 0) -> tuple[Best, ...]:

@@ -14,6 +14,7 @@ from adpsgd_node.core.assignment.order_seed import NO_SEED, OPEN_SEED
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.core.run.best import Best, Choice, best_of
+from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
 from adpsgd_node.core.run.progress import Totals
 
 MAX_SAMPLES = (1 << 63) - 1
@@ -179,6 +180,8 @@ class RunState:
     """The length of that node's script, if the script gives it in steps; otherwise 0."""
     reference_rows: int = 0
     """Rows of the model's input in a step of that node, if its script chooses its batches itself; otherwise 0."""
+    had: tuple[EpochSpan, ...] = ()
+    """Epochs that the scripts of some nodes have had, as returned by `longest_of`."""
 
     @property
     def finished(self) -> bool:
@@ -236,6 +239,7 @@ class RunState:
             reference_epoch_steps=reference.epoch_steps,
             reference_steps=reference.steps,
             reference_rows=reference.rows,
+            had=longest_of(self.had, other.had),
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:

@@ -122,6 +122,7 @@ class FinalConsensus:
             members=members,
             apart=apart,
             best="" if apart or self._leaving() else best,
+            had=self._swim.run.state.had,
         )
         return self.agreed
 

@@ -196,6 +196,7 @@ class KeptResult:
             samples_total=progress.totals().samples,
             members=1,
             best=str(path.absolute()) if is_best else "",
+            had=node.run.state.had,
         )
 
     async def hand_over(self, model_buffer: ModelBuffer) -> Agreed | None:

@@ -14,6 +14,7 @@ from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error
@@ -48,7 +49,18 @@ from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.limits import MAX_TOTAL
-from adpsgd_node.wire.trainer import Agreed, Attach, Attached, EndRun, Evaluated, FinalConsensus, Go, Ready, Saved
+from adpsgd_node.wire.trainer import (
+    Agreed,
+    Attach,
+    Attached,
+    EndRun,
+    EpochsHad,
+    Evaluated,
+    FinalConsensus,
+    Go,
+    Ready,
+    Saved,
+)
 
 SCRIPT_END_S = 30.0
 """How long a script may take to end after an error was sent to it: it may have something to save."""
@@ -100,6 +112,7 @@ class TrainerHost:
             data_read=lambda read: self._node.session.samples.compare_data(read.sums),
             end_run=self._end_run,
             evaluated=self._evaluated,
+            epochs_had=self._epochs_had,
         )
 
     def _attach(self, attach: Attach) -> tuple[ModelBuffer, Attached]:
@@ -577,6 +590,11 @@ class TrainerHost:
         """Handle that an evaluation was the script's best so far."""
         self._node.session.best_models.evaluated(evaluated)
         self._node.refresh()  # stores the score, for a restart of this node
+
+    def _epochs_had(self, had: EpochsHad) -> None:
+        """Add the script's latest epochs to the run's state, which spreads to all nodes."""
+        run, span = self._node.run, EpochSpan(had.first, had.end, self._node.session.identity.name)
+        run.note(replace(run.state, had=longest_of(run.state.had, [span])))
 
     async def _wait_until_saved(self, agreed: Agreed, model_buffer: ModelBuffer) -> None:
         """Wait until the script has written the final model; after too long, take the model over and end this node."""

@@ -32,6 +32,7 @@ from adpsgd_node.wire.trainer import (
     Attached,
     DataRead,
     EndRun,
+    EpochsHad,
     Evaluated,
     Failed,
     FinalConsensus,
@@ -87,6 +88,8 @@ class LinkHost:
     """Called when the script asks to end the run for all nodes, or withdraws that."""
     evaluated: Callable[[Evaluated], None] = lambda _: None
     """Called when an evaluation was the script's best so far; the trainer has saved that model."""
+    epochs_had: Callable[[EpochsHad], None] = lambda _: None
+    """Called when the script has had further epochs."""
 
 
 class TrainerLink:
@@ -212,6 +215,8 @@ class TrainerLink:
                 self._host.end_run(frame)
             case Evaluated():
                 self._host.evaluated(frame)
+            case EpochsHad():
+                self._host.epochs_had(frame)
             case Saved():
                 self._host.saved(frame)
             case _:

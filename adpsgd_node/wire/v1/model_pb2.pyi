@@ -20,6 +20,13 @@ class SampleKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SAMPLE_KIND_VALUES: _ClassVar[SampleKind]
     SAMPLE_KIND_SCALES: _ClassVar[SampleKind]
     SAMPLE_KIND_CODES: _ClassVar[SampleKind]
+
+class Handover(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HANDOVER_UNSPECIFIED: _ClassVar[Handover]
+    HANDOVER_FETCHING: _ClassVar[Handover]
+    HANDOVER_KEPT: _ClassVar[Handover]
+    HANDOVER_FAILED: _ClassVar[Handover]
 SEGMENT_UNSPECIFIED: Segment
 SEGMENT_PARAMETERS: Segment
 SEGMENT_BUFFERS: Segment
@@ -28,6 +35,10 @@ SAMPLE_KIND_EXACT: SampleKind
 SAMPLE_KIND_VALUES: SampleKind
 SAMPLE_KIND_SCALES: SampleKind
 SAMPLE_KIND_CODES: SampleKind
+HANDOVER_UNSPECIFIED: Handover
+HANDOVER_FETCHING: Handover
+HANDOVER_KEPT: Handover
+HANDOVER_FAILED: Handover
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "segment")
@@ -74,7 +85,7 @@ class TrainingTerms(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OfferRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "source", "algorithm", "compared", "at_end", "terms", "wants_samples")
+    __slots__ = ("protocol", "run_id", "schema", "source", "algorithm", "compared", "at_end", "terms", "wants_samples", "hand_over")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +95,7 @@ class OfferRequest(_message.Message):
     AT_END_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
     WANTS_SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    HAND_OVER_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -93,10 +105,11 @@ class OfferRequest(_message.Message):
     at_end: bool
     terms: TrainingTerms
     wants_samples: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., algorithm: _Optional[str] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ..., wants_samples: bool = ...) -> None: ...
+    hand_over: _membership_pb2.Best
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., algorithm: _Optional[str] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ..., wants_samples: bool = ..., hand_over: _Optional[_Union[_membership_pb2.Best, _Mapping]] = ...) -> None: ...
 
 class OfferResponse(_message.Message):
-    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples")
+    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     HAS_MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -110,6 +123,7 @@ class OfferResponse(_message.Message):
     COMPARED_TENSORS_FIELD_NUMBER: _ClassVar[int]
     TRAINED_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    HANDOVER_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     source: _membership_pb2.Member
     has_model: bool
@@ -123,7 +137,8 @@ class OfferResponse(_message.Message):
     compared_tensors: _containers.RepeatedCompositeFieldContainer[TensorDigest]
     trained_samples: int
     samples: _containers.RepeatedCompositeFieldContainer[TensorSample]
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ...) -> None: ...
+    handover: Handover
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments")

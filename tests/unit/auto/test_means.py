@@ -141,6 +141,7 @@ def test_skipped_epochs_and_the_rest_of_an_epoch_have_a_mean_of_the_usual_size(c
     assert run(counted, MEANS["data"], others=others, before=SAMPLES + 5 * BATCH) == pytest.approx([1] * EPOCHS)
 
 
+@pytest.mark.filterwarnings("ignore:the script has left its loop in the middle of an epoch")
 @pytest.mark.parametrize("others", [0, 2])
 def test_a_pass_that_the_script_cuts_short_is_divided_as_on_one_machine(counted, others: int) -> None:
     epoch = summing("total = 0", f"{BY_BATCH}\n    if total == 2: break", "note(total / len(loader))")
@@ -223,6 +224,7 @@ ACCUMULATING = """
     """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("parts", [(8,), (2,), (2, 4, 1, 1, 8)], ids=["whole", "divided", "changing"])
 def test_sums_with_and_without_the_weights_of_divided_steps_give_the_mean(
     accumulating: AccumulatingScript, said, parts: tuple[int, ...]

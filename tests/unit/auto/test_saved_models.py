@@ -25,14 +25,15 @@ class Script:
 
     def __init__(self) -> None:
         self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
-        self.node = SimpleNamespace(step=7, _result=None, progress=SimpleNamespace(fraction=1.0))
+        self.node = SimpleNamespace(step=7, _result=None, _on_agreed=[], progress=SimpleNamespace(fraction=1.0))
         self.said: list[str] = []
         self.has_loaded = False
         self.saved.watch(self.node, self.model)
 
     def agree(self, members: int = 2) -> None:
         if self.node._result is None:
-            self.node._on_agreed(self.has_loaded)
+            for agreed in self.node._on_agreed:
+                agreed(self.has_loaded)
         self.node._result = SimpleNamespace(path="/out/model.safetensors", members=members, best=False)
 
     def end(self, members: int = 2) -> str:

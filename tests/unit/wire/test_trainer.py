@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId, SchemaHash
@@ -44,6 +45,8 @@ FRAMES: list[wire.TrainerFrame] = [
     wire.DataRead((1.5, 0.0)),
     wire.EndRun(vote=True),
     wire.EndRun(vote=True, withdrawn=True),
+    wire.EpochsHad(3, 14),
+    wire.Agreed(consensus_distance=0, steps_total=1, samples_total=2, members=3, had=(EpochSpan(0, 9, "a"),)),
     wire.Evaluated(-0.25, 4000, (1 << 64) - 1),
     wire.Saved("out/n0/model.safetensors", "No space left on device"),
     wire.Failed("SchemaMismatchError", "tensor 0 differs: train the same model"),

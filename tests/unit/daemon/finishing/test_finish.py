@@ -12,6 +12,7 @@ import pytest
 from adpsgd_node.core.membership.contact import Contacts, SelfReport
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.core.run.progress import ProgressCounter
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.config.settings import TargetConfig
 from adpsgd_node.daemon.finishing.finish import BUSY_LIMIT_S, POLL_INTERVAL_S, FinalConsensus
 from adpsgd_node.daemon.runtime.task import Watch
@@ -22,7 +23,7 @@ MODEL_BUFFER = SimpleNamespace(layout=SimpleNamespace(chunks=[(0, 1)]), version=
 
 def final_consensus(watch: Watch, swim: dict, **gossip: object) -> FinalConsensus:
     """Return that of a node with one neighbor. swim, gossip: what the test's membership and gossip say."""
-    usual = {"slowness": 1.0, "progress": ProgressCounter(), "live": tuple, "contacts": Contacts(1)}
+    usual = {"run": Run(), "slowness": 1.0, "progress": ProgressCounter(), "live": tuple, "contacts": Contacts(1)}
     driver = SimpleNamespace(blocked_neighbors=(), neighbors=("peer",), **gossip)
     averaging, config = SimpleNamespace(late_differences=0, measured=0), TargetConfig(finish_timeout_s=60.0)
     return FinalConsensus(SimpleNamespace(**usual | swim), driver, averaging, config, watch, str, bool, None, str)
