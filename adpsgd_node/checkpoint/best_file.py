@@ -18,6 +18,10 @@ from adpsgd_node.ids import valid_name
 
 BEST_FILE = "best.safetensors"
 """In the output folder, next to the run's final model."""
+PEER_BEST_FILE = "best-of-peer.safetensors"
+"""The best model of a node that has left. It needs its own file, as the script may replace `BEST_FILE` at any time."""
+EVALUATED_BY = "evaluated_by"
+"""The key in the metadata of such a copy that names the node which has made the evaluation."""
 COPIED_BYTES = 1 << 20
 """Bytes copied at once."""
 
@@ -36,6 +40,15 @@ def read_best(path: Path, run: str) -> Best | None:
         return None
     sound = math.isfinite(best.score) and best.samples >= 0 and valid_name(best.node) and 0 < best.key <= MAX_KEY
     return best if sound and found.get("run") == run else None
+
+
+def evaluator_of(path: Path) -> str:
+    """Return the node whose script has saved the model in a file; empty if the file cannot be read."""
+    try:
+        found = read_metadata(path)
+    except TrainerError:
+        return ""
+    return found.get(EVALUATED_BY) or found.get("node", "")
 
 
 def why_unfit(path: Path, tensors: Sequence[WholeTensor]) -> str:

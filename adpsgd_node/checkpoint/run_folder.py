@@ -24,7 +24,7 @@ CHECKPOINTS = "checkpoints"
 EARLIER = "earlier"
 """Folder for moved files, in the output folder and in the checkpoint folder; with a numbered folder for each move."""
 _RESULTS = re.compile(
-    r"(model(-\d+-samples)?|best|export-\d+-samples)((-[0-9a-f]{16})?-\d{5,}-of-\d{5,})?\.safetensors(\.index\.json)?"
+    r"(model(-\d+-samples)?|best(-of-peer)?|export-\d+-samples)((-[0-9a-f]{16})?-\d{5,}-of-\d{5,})?\.safetensors(\.index\.json)?"
     r"|(run|experiment)\.json|node\.log(\.\d+)?|tensorboard|history\.jsonl|result\.json"
     r"|adapter_config\.json|adapter_model\.safetensors|generation_config\.json"
 )

@@ -42,6 +42,7 @@ from adpsgd_node.daemon.gain.divider import Divider
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.daemon.gain.own_change import OwnChange
 from adpsgd_node.daemon.joining.adopt import Adopter
+from adpsgd_node.daemon.joining.best_handover import BestHandover
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import Donor, OfferedModel
 from adpsgd_node.daemon.joining.fetch import Fetcher, FrozenFetcher
@@ -356,6 +357,11 @@ class Session:
             config.target.finish_timeout_s,
             context.rng,
         )
+        self.best_handover = BestHandover(
+            self.best_models, self.peer_offers, self.membership.peers, callbacks.offered_model, context.tasks
+        )
+        self.best_handover.on_giving = lambda: self.relayed_calls.neighbors_changed()
+        self.donor.take_best = self.best_handover.take
 
     def _build_handlers(self, context: SessionContext) -> None:
         """Route the calls and streams of peers, direct and relayed, to the parts."""
@@ -450,10 +456,13 @@ class Session:
 
     def _needs_relay(self) -> bool:
         """Return whether to wait for relayed calls: while this node has the model, which others may export or copy; to
-        reconcile an exchange with a leaving node; or as a starting node may want to compare checkpoints.
+        reconcile an exchange with a leaving node; to hand over its best model; or as a starting node may want to
+        compare checkpoints.
         """
         if not self.membership.swim.self_member.outbound_only:
             return False
+        if self.best_handover.is_giving:
+            return True
         if self._callbacks.phase() in HOLDING or self.engine.running > 0 or self.engine.unreconciled > 0:
             return True
         return self._callbacks.phase() in STARTING and lacks_callable_holders(self.membership.swim.live())

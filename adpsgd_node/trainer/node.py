@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from adpsgd_node.checkpoint.best_file import read_best
+from adpsgd_node.checkpoint.best_file import evaluator_of
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.rate_scale import rate_scale
@@ -338,9 +338,9 @@ class Node:
         """Save the current model if `metric` is this node's best so far; return whether it was saved.
 
         Call it after each evaluation, before the next step. At the end all nodes load the model of the run's best
-        evaluation instead of their common one. NaN and infinity never count, nor do nodes that have left the run.
-        Put the last evaluation into `busy`, or it may come after the nodes have chosen.
-        Raises `ConfigError` if `fully_shard` has sharded the model.
+        evaluation instead of their common one. NaN and infinity never count. A node that stops hands its model to a
+        peer; that of a lost node does not count. Put the last evaluation into `busy`, or it may come after the nodes
+        have chosen. Raises `ConfigError` if `fully_shard` has sharded the model.
         """
         attached, self._keeps_best = self._connection.attached, True
         if not self._attached or os.getpid() != self._pid or not attached.output:
@@ -623,8 +623,7 @@ class Node:
         """
         self._replica.release()
         self._released = True
-        found = read_best(path, self.run_id)
-        own = found is not None and found.node == self.name
+        own = evaluator_of(path) == self.name
         take_best(self._training.model, path, () if own else self._frozen.local)
 
     def _save(self, agreed: Agreed) -> tuple[Path, str]:

@@ -93,3 +93,25 @@ async def test_an_outbound_only_node_keeps_its_name_and_is_in_the_export_and_the
 
     await home.end_run_soon()
     await assert_all_have(home.folder / "out" / BEST_FILE, [*group, home])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hidden", ["", "leaver", "stayer"])
+async def test_a_node_that_stops_hands_its_best_model_to_one_that_stays(nodes: Nodes, hidden: str) -> None:
+    far, behind_router = "--samples=100000000", ["--outbound-only", "--advertise=127.0.0.1:1"]
+    group: dict[str, NodeProcess] = {}
+    for name in sorted(("leaver", "stayer"), key=hidden.__eq__):
+        seeds = [(await node.up()).self_member.address for node in group.values()]
+        script = [SCRIPT, "--loss=1" if name == "leaver" else "--loss=2"]
+        group[name] = nodes.start(name, far, *(behind_router if name == hidden else ()), seeds=seeds, script=script)
+    leaver, stayer = group["leaver"], group["stayer"]
+    for node in (leaver, stayer):
+        await node.says("evaluated, kept: True")
+    await leaver.wait_for(lambda s: phase_of(s, "stayer") is Phase.TRAINING, "both training")
+    leaver.signal(signal.SIGTERM)
+    await leaver.ended()
+    assert "stayer has this node's best model" in leaver.text()
+
+    await stayer.end_run_soon()
+    await assert_all_have(leaver.folder / "out" / BEST_FILE, [stayer])
+    assert "cannot send" not in stayer.text()

@@ -28,6 +28,10 @@ class Best:
     key: int
     """A random number that is also in the file with the model, to identify it."""
 
+    def is_as_good_as(self, other: Best) -> bool:
+        """Return whether this evaluation is no worse than another one, whichever node has the model."""
+        return (self.score, self.samples) >= (other.score, other.samples)
+
 
 @dataclass(frozen=True, slots=True, order=True)
 class Choice:

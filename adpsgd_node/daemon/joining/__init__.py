@@ -12,7 +12,8 @@ node plays both roles:
 - `transfer` has the stream format that both sides use, with checksums.
 
 Two modules copy a model later in the run. `renewal` replaces the model of a node that was away for so long that
-averaging with it would set the others back. `best_models` copies the model of the best evaluation at the end.
+averaging with it would set the others back. `best_models` copies the model of the best evaluation at the end, and
+`best_handover` passes that model on from a node that leaves before.
 
 See "Model" in docs/internals/protocol.md.
 """

@@ -4,7 +4,7 @@ Each node keeps the model of its own best evaluation in a file, and announces th
 spreads. Once the nodes' models agree, the node with the best score chooses its file for all nodes. The choice is part
 of the run's state too, and no node writes its final model before it knows the choice. A node that has fetched the file
 also sends it to others, so the node that made the file may end before all have a copy. An outbound-only node
-sends its file through a relay.
+sends its file through a relay. A node that leaves before the end hands its file to a peer (`best_handover`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best, why_unfit
+from adpsgd_node.checkpoint.best_file import (
+    BEST_FILE,
+    EVALUATED_BY,
+    PEER_BEST_FILE,
+    copy_best,
+    describe_best,
+    evaluator_of,
+    read_best,
+    why_unfit,
+)
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
 from adpsgd_node.core.membership.member import HOLDING, Member
@@ -25,8 +34,8 @@ from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run.best import Best, Choice, best_of
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.joining.transfer import RefusedError, describe_failure, fetch_file
-from adpsgd_node.daemon.runtime.task import in_thread
-from adpsgd_node.errors import DisagreementError, TransportError, WireError
+from adpsgd_node.daemon.runtime.task import clean_up, in_thread
+from adpsgd_node.errors import CheckpointError, DisagreementError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, RunId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.net.transport import Transport
@@ -67,6 +76,9 @@ class BestModels:
         self.path = folder / BEST_FILE
         self._unfinished = folder / f".{BEST_FILE}.part"
         """The path of the file while it is being fetched; it is renamed to `path` once it is complete and checked."""
+        self._of_peer = folder / PEER_BEST_FILE
+        self._copied: Best | None = None
+        """The evaluation in that file, as last read."""
         self._run_id = run_id
         self._transport = transport
         self._run = run
@@ -79,10 +91,53 @@ class BestModels:
         self._log = EventLog("best")
 
     async def open(self) -> None:
-        """Announce the evaluation whose model an earlier start of this node has left in the file."""
-        found = await self._read_own_best()
-        if found is not None:
+        """Announce the evaluations whose models an earlier start of this node has left in its files."""
+        for found in await self.kept():
             self._announce(found)
+
+    async def kept(self) -> list[Best]:
+        """Return the evaluations that still count, and whose models this node has: its own, and that of a peer."""
+        own = await self._read_own_best()
+        self._copied = await in_thread(lambda: read_best(self._of_peer, self._run_id))
+        since = self._run.state.best_since
+        return [best for best in (own, self._copied) if best is not None and best_of([best], since=since)]
+
+    def path_of(self, best: Best) -> Path:
+        """Return the file of an evaluation that `kept` has returned."""
+        return self._of_peer if best == self._copied else self.path
+
+    async def only_here(self) -> Best | None:
+        """Return the best evaluation whose model the run would lose with this node; None if there is none."""
+        if not self._run.state.best:  # the run keeps no best model
+            return None
+        best, state = max(await self.kept(), default=None), self._run.state
+        is_chosen = state.choice is not None and state.choice.revision >= state.target.revision
+        if best is None or is_chosen or state.finished:
+            return None
+        staying = {peer.name for peer in self._peers() if peer.phase in HOLDING}
+        return None if any(other.node in staying and other.is_as_good_as(best) for other in state.best) else best
+
+    async def take_over(self, peer: Member, best: Best, model_buffer: ModelBuffer, frozen: FrozenTensors | None) -> str:
+        """Fetch a leaving peer's model, and announce it as this node's. Return why that failed; empty on success."""
+        part, own = self._of_peer.with_name(f".{PEER_BEST_FILE}.part"), replace(best, node=self._own().name)
+        tensors, give_up_at = _tensors_of(model_buffer, frozen), asyncio.get_running_loop().time() + self._patience_s
+        try:
+            await clean_up(partial(_remove, part))  # a process that was killed may have left one of another model
+            while True:
+                failure, may_succeed_later = await self._fetch(peer, best, model_buffer, tensors, part)
+                if not (may_succeed_later and asyncio.get_running_loop().time() < give_up_at):
+                    break
+                await asyncio.sleep(PAUSE_S)
+            if failure:
+                return failure
+            metadata = describe_best(self._run_id, own.node, own.score, own.samples, own.key)
+            await in_thread(lambda: copy_best(part, self._of_peer, metadata | {EVALUATED_BY: evaluator_of(part)}))
+        except (OSError, CheckpointError) as error:
+            return f"it cannot write {self._of_peer}: {getattr(error, 'strerror', None) or error}"
+        finally:
+            await clean_up(partial(_remove, part))
+        self._announce(own)
+        return ""
 
     def evaluated(self, found: Evaluated) -> None:
         """Announce this node's best evaluation so far."""
@@ -100,8 +155,10 @@ class BestModels:
         then the average of all nodes' models.
         """
         loop_time = asyncio.get_running_loop().time
-        began, revision, kept = loop_time(), self._run.state.target.revision, await self._read_own_best()
-        while (state := self._run.state).best:
+        began, revision = loop_time(), self._run.state.target.revision
+        while self._run.state.best:
+            kept = await self.kept()  # a node that leaves may hand its model over meanwhile
+            state = self._run.state
             if state.choice is not None and state.choice.revision >= revision:
                 return self._follow(state.choice)
             holders = [each for each in (self._own(), *self._peers()) if each.phase in HOLDING]
@@ -110,7 +167,7 @@ class BestModels:
             givers = {each.name for each in holders if relayed or not each.outbound_only}
             available = [best for best in state.best if best.node in givers]  # the best first
             # Each node with a better evaluation gets `patience_s` to choose first. A node without any comes last.
-            better = next((index for index, best in enumerate(available) if best == kept), len(available))
+            better = next((index for index, best in enumerate(available) if best in kept), len(available))
             if loop_time() - began < better * self._patience_s:
                 await asyncio.sleep(PAUSE_S)
             else:  # choose this node's own evaluation; without one, the average of all models
@@ -128,10 +185,16 @@ class BestModels:
             )
             return None
         (best,) = choice.best
-        if best < first:
+        if best.key != first.key and best < first:
             self._log.warning(
                 f"{first.node} had the run's best model, but cannot send this model: the run's final model is the "
                 f"model of {best.node}, which had the next best score",
+                score=best.score,
+            )
+        elif sum(other.key == best.key for other in self._run.state.best) > 1:
+            self._log.info(
+                f"the run's final model is that of the best of all evaluations, which {best.node} has kept",
+                node=best.node,
                 score=best.score,
             )
         else:
@@ -163,13 +226,19 @@ class BestModels:
         A node that is busy sending to others is waited for. After a broken transfer, any node that has the file can
         send the rest. Raises `DisagreementError` if no node sends the file.
         """
-        if await self._read_own_best() != best:
-            whole = frozen or FrozenTensors.all_exchanged([each.spec for each in model_buffer.layout.placements])
-            self._remove_unfinished()  # a process that was killed may have left one of another model
+        if best not in await self.kept():
+            _remove(self._unfinished)  # a process that was killed may have left one of another model
             try:
-                await self._ask_holders(best, model_buffer, whole.tensors)
+                await self._ask_holders(best, model_buffer, _tensors_of(model_buffer, frozen))
             finally:
-                self._remove_unfinished()
+                _remove(self._unfinished)
+        elif best == self._copied:
+            try:
+                await in_thread(partial(self._of_peer.replace, self.path))
+            except OSError:  # the script can read the model where it is
+                return str(self._of_peer.absolute())
+        if self._copied is not None and best.is_as_good_as(self._copied):
+            await in_thread(partial(_remove, self._of_peer))
         return str(self.path.absolute())
 
     async def _ask_holders(self, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]) -> None:
@@ -188,8 +257,8 @@ class BestModels:
             asked.sort(key=lambda peer: peer.outbound_only)
             why = f"{best.node} has left, and no other node has this model"
             for peer in asked:
-                failure, may_succeed_later = await self._fetch(peer, best, model_buffer, tensors)
-                if not failure:
+                failure, may_succeed_later = await self._fetch(peer, best, model_buffer, tensors, self._unfinished)
+                if not (failure := failure or await self._put_in_place()):
                     return
                 if may_succeed_later:
                     give_up_at = loop_time() + self._patience_s
@@ -203,14 +272,23 @@ class BestModels:
                 )
             await asyncio.sleep(PAUSE_S)
 
+    async def _put_in_place(self) -> str:
+        """Give the fetched file its name; return why that failed, or an empty text."""
+        try:
+            await in_thread(partial(self._unfinished.replace, self.path))
+        except OSError as error:
+            _remove(self._unfinished)
+            return f"this node cannot write {self.path}: {error.strerror or error}"
+        return ""
+
     async def _read_own_best(self) -> Best | None:
         """Return the evaluation whose model is in this node's file; None if there is no such file."""
         return await in_thread(lambda: read_best(self.path, self._run_id))
 
     async def _fetch(
-        self, peer: Member, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]
+        self, peer: Member, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor], part: Path
     ) -> tuple[str, bool]:
-        """Fetch the file from one peer, and check it.
+        """Fetch the file from one peer to `part`, and check it.
 
         Returns why that failed, or an empty text on success, and whether another attempt may succeed. It may if the
         peer was only busy, or has sent a part of the file.
@@ -222,7 +300,6 @@ class BestModels:
         schema = model_buffer.layout.schema
         # The file's name stands in `tensors` so that a node of an earlier release refuses: no tensor has that name.
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
-        part = self._unfinished
         had_bytes = _size_bytes(part)
         try:
             await fetch_file(self._transport, call_address(peer), request, part, most_bytes)
@@ -231,7 +308,6 @@ class BestModels:
             elif why := await in_thread(lambda: why_unfit(part, tensors)):
                 failure = f"{peer.name} sent a model that this node refuses, as {why}"
             else:
-                await in_thread(partial(part.replace, self.path))
                 return "", False
         except (TransportError, WireError) as error:
             busy = isinstance(error, RefusedError) and error.retry_after_ms > 0
@@ -239,12 +315,18 @@ class BestModels:
             return f"{peer.name} {describe_failure(error, advise=False)}", busy or has_sent
         except OSError as error:
             failure = f"this node cannot write {self.path}: {error.strerror or error}"
-        self._remove_unfinished()
+        _remove(part)
         return failure, False
 
-    def _remove_unfinished(self) -> None:
-        with suppress(OSError):  # there is none, or the next fetch reports what is wrong with the folder
-            self._unfinished.unlink()
+
+def _tensors_of(model_buffer: ModelBuffer, frozen: FrozenTensors | None) -> Sequence[WholeTensor]:
+    """Return the tensors that a file with the whole model must have."""
+    return (frozen or FrozenTensors.all_exchanged([each.spec for each in model_buffer.layout.placements])).tensors
+
+
+def _remove(path: Path) -> None:
+    with suppress(OSError):  # there is none, or the next fetch reports what is wrong with the folder
+        path.unlink()
 
 
 def _size_bytes(path: Path) -> int:

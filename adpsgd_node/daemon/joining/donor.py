@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.checkpoint.best_file import read_best
+from adpsgd_node.checkpoint.best_file import PEER_BEST_FILE, read_best
 from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.age import StalePeers
@@ -27,6 +27,7 @@ from adpsgd_node.core.budget import ByteBudget
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
+from adpsgd_node.core.run.best import Best, Handover
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
@@ -118,6 +119,8 @@ class Donor:
         `offered` returns what this node can send at the moment. `throttle` limits all that this node sends, and applies
         in addition to the budget.
         """
+        self.take_best: Callable[[NodeId, Best], Awaitable[tuple[Handover, str]]] | None = None
+        """Answers a leaving node that hands over its best model; see `BestHandover.take`."""
         self._identity = identity
         self._run_id = run_id
         self._terms = terms
@@ -162,6 +165,10 @@ class Donor:
             self._log_refusal(request.source, refusal)
         elif len(self._askers) < MAX_ASKERS and not request.at_end:
             self._askers.add(request.source)
+        handover = Handover.UNKNOWN
+        if request.hand_over is not None and refusal is None and self.take_best is not None:
+            handover, why = await self.take_best(request.source, request.hand_over)
+            refusal = Refusal(RefusalReason.FULL, why) if why else None
         differs = refusal is not None and refusal.reason is RefusalReason.SCHEMA and offered.model_buffer is not None
         standing = offered.checkpoint or RunProgress(samples=0, steps=0)
         compared = (offered.final_digests if request.at_end else offered.initial_digests) if offered.has_model else None
@@ -183,6 +190,7 @@ class Donor:
             compared_tensors=compared.tensors if compared and unlike else {},
             trained_samples=offered.trained_samples if offered.has_model else 0,
             samples=compared.samples if compared and unlike and request.wants_samples else (),
+            handover=handover,
         )
         return encode_offer_response(response)
 
@@ -220,19 +228,26 @@ class Donor:
 
     async def _give_best(self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel) -> FetchHeader | None:
         """Send the file with the model of one evaluation, to `MAX_FETCHES` nodes at once; or return a refusal."""
-        found = await in_thread(lambda: read_best(offered.best, self._run_id))
+        path = await in_thread(lambda: self._file_of(request.best, offered.best))
         if (refusal := self._refusal(request, offered.model_buffer)) is not None:
             return FetchHeader(refusal=refusal)
-        if found is None or found.key != request.best:
+        if path is None:
             return FetchHeader(refusal=self._cannot("does not have the model of that evaluation"))
         if self._giving_best >= MAX_FETCHES:
             self._sent_away_at = asyncio.get_running_loop().time()
             return FetchHeader(refusal=self._cannot(BUSY), retry_after_ms=MIN_RETRY_AFTER_MS)
         self._giving_best += 1
         try:
-            self._metrics.model_sent(await send_file(answer, self.wait_for_budget, offered.best, request.first_part))
+            self._metrics.model_sent(await send_file(answer, self.wait_for_budget, path, request.first_part))
         finally:
             self._giving_best -= 1
+        return None
+
+    def _file_of(self, key: int, own: Path) -> Path | None:
+        """Return the file with the model of an evaluation: this node's `own`, or the one that a peer has left here."""
+        for path in (own, own.parent / PEER_BEST_FILE):
+            if (found := read_best(path, self._run_id)) is not None and found.key == key:
+                return path
         return None
 
     async def _give_tensors(

@@ -18,6 +18,7 @@ from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.relay import call_address
+from adpsgd_node.core.run.best import Best
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, Run
 from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
@@ -111,6 +112,11 @@ class PeerOffers:
         }
         return FrozenDigests(found, tuple(sample for sample in response.samples if sample.name in found))
 
+    async def hand_over(self, member: Member, layout: Layout, best: Best) -> OfferResponse | None:
+        """Ask a peer to keep the model of an evaluation; return its response, or None if it does not answer."""
+        # With `at_end`, the peer does not take this node for one that joins.
+        return await self._call(member, layout, None, at_end=True, hand_over=best)
+
     async def _ask(self, member: Member, layout: Layout) -> Offer | None:
         """Return a peer's offer; None if the peer does not answer, or has a model from before a reset of the run."""
         own_digests = self.initial_digests()
@@ -140,6 +146,7 @@ class PeerOffers:
         *,
         at_end: bool,
         wants_samples: bool = False,
+        hand_over: Best | None = None,
     ) -> OfferResponse | None:
         """Call `Model/Offer` on a peer; return its response, or None if that peer does not answer.
 
@@ -154,6 +161,7 @@ class PeerOffers:
             compared=compared.digest if compared else b"",
             at_end=at_end,
             wants_samples=wants_samples,
+            hand_over=hand_over,
         )
         try:
             timeout_s = RELAYED_OFFER_TIMEOUT_S if member.outbound_only else OFFER_TIMEOUT_S

@@ -1,6 +1,7 @@
 """Leave the run within a time limit: stop training, complete exchanges, average once more, write a checkpoint.
 
     TRAINER -> RECONCILE -> EXCHANGE -> CHECKPOINT -> SCRIPT      then the app says goodbye and closes the servers
+    BEST MODEL ------------------------------------------'        a peer fetches it meanwhile, if the run keeps one
 
 Each stage has a deadline (`core.ending.leaving`), so later stages can use the time that earlier ones did not need. A
 stage that misses its deadline is cancelled and reported; the stages after it still run.
@@ -89,6 +90,8 @@ class DrainContext:
     """Returns the encoding of the last exchange with a peer. Over a slow link, fp32 would not arrive in time."""
     leave_samples: Callable[[], None]
     """Hands the samples that this node has not trained to another node."""
+    hand_over_best: Callable[[], Awaitable[None]]
+    """Hands the run's best model to another node, if only this one has it. May be called again."""
     may_interrupt_step: bool
     """Whether a step may be interrupted to save its state: only if no other node waits for this node's next step."""
 
@@ -122,6 +125,7 @@ class Drain:
         self._phase_before = node.phase
         self._steps_ended = node.trainer_state is TrainerState.SETTLING
         """Whether the trainer had made its last step, and waited for the run's final model."""
+        self._trainer_stopped = asyncio.Event()
         self._context = context
         self._log = EventLog("drain")
         self._began = asyncio.get_running_loop().time()
@@ -171,11 +175,28 @@ class Drain:
             self._log.notice("this node has stopped cleanly", took_s=took_s)
 
     async def _stages(self) -> None:
-        """Run the stages one after the other, leaving out those that have nothing to do."""
+        """Run the stages, leaving out those that have nothing to do."""
         if self._steps_ended:
             await self._keep_trainer_state()  # before the phase changes, which lets the script run on to its end
         self._node.enter(Phase.DRAINING)
+        failure = f"no other node has the run's best model, which is only in {self._node.config.folder}"
+        handover = asyncio.create_task(self._stage(self._plan.checkpoint_s, self._hand_over, failure), name="handover")
+        try:
+            await self._stages_in_turn()
+            await handover
+        finally:
+            handover.cancel()
+
+    async def _hand_over(self, _until_s: float) -> str:
+        """Stage BEST MODEL. It begins at once, as a large model takes long to send."""
+        await self._context.hand_over_best()
+        await self._trainer_stopped.wait()
+        await self._context.hand_over_best()  # the script's last evaluation may have been better
+        return ""
+
+    async def _stages_in_turn(self) -> None:
         await self._stage(self._plan.trainer_s, self._stop_trainer, "the script did not stop training in time")
+        self._trainer_stopped.set()
         self._context.leave_samples()
         await self._stage(self._plan.reconcile_s, self._reconcile, "averaging with other nodes was interrupted")
         if self._has_new_steps():

@@ -170,6 +170,7 @@ class Conclusion:
             neighbors=frozenset(session.gossip.neighbors),
             encoding=session.gossip.final_encoding,
             leave_samples=session.samples.leave,
+            hand_over_best=session.best_handover.give,
             may_interrupt_step=session.algorithm.averages and not session.algorithm.steps_wait,
         )
         self.drain = Drain(self._node, context, self._stop, ending.end_loop, ending.end_script)

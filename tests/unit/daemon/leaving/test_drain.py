@@ -55,7 +55,8 @@ class Leaver:
         ]
         self.phase, self.link, self.trainer_state = Phase.TRAINING, None, TrainerState.NONE
         self.training = SimpleNamespace(has_model=True, poison="", model_buffer=None, leave=lambda _: None)
-        self.outbound_only = outbound_only
+        self.outbound_only, self.config = outbound_only, SimpleNamespace(folder="out")
+        self.hand_over_best = self._done
         self.checkpointing = SimpleNamespace(save=self._done)
         self.watch = SimpleNamespace(until=lambda _: asyncio.Event().wait())
         self.engine = SimpleNamespace(
@@ -96,6 +97,7 @@ def leave(node: Leaver, timeout_s: float = 45.0) -> list[str]:
             neighbors=frozenset(),
             encoding=lambda _: FINAL_PASSES[0],
             leave_samples=lambda: None,
+            hand_over_best=node.hand_over_best,
             may_interrupt_step=True,
         )
         drain = Drain(node, context, stop, node._done, node._done)  # type: ignore[arg-type]
@@ -201,3 +203,10 @@ def test_what_was_measured_goes_before_what_is_assumed() -> None:
 def test_a_peer_without_a_model_is_nobody_to_exchange_with(phase: Phase) -> None:
     assert estimate_leaving_times(measured_node(), peers(phase), now=0.0).exchange_s == 0.0
     assert math.isnan(estimate_leaving_times(measured_node(), peers(phase, Phase.TRAINING), now=0.0).exchange_s)
+
+
+def test_a_best_model_that_takes_too_long_to_send_delays_no_other_stage_and_is_named() -> None:
+    node = Leaver(["stayer"], stayer="stayer")
+    node.hand_over_best = asyncio.Event().wait
+    assert leave(node) == ["no other node has the run's best model, which is only in out (out of time)"]
+    assert node.tried == ["stayer"]
