@@ -469,6 +469,17 @@ class Passes:
         return this is not None and (not this.closed or (this.exhausted and this.pending > self._backwards))
 
     @property
+    def may_be_between_passes(self) -> bool:
+        """Whether the loop is between two passes, or the batches that seem to be left may never get a step.
+
+        A script that resumes by `islice(loader, done, None)` drops its first batches. Until its next pass, that looks
+        like a wrapper that reads ahead.
+        """
+        may_have_dropped_batches = self._resumed and self.trained == 1
+        has_ended = self.current is not None and self.current.exhausted and not self._backwards
+        return not self.in_pass or (may_have_dropped_batches and has_ended)
+
+    @property
     def clock(self) -> int:
         """Number of batches that have had a backward pass so far, no-op batches included."""
         return self.counted + (min(self.current.pending, self._backwards) if self.current and self._backwards else 0)

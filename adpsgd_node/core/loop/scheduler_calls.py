@@ -145,7 +145,7 @@ class SchedulerCalls:
         steps, passes = self._steps, self._steps.passes
         if steps.made <= BEGINS_WITHIN:
             self.run_began(run)
-        if not self.within_passes and any(passes.sizes) and not passes.in_pass:
+        if not self.within_passes and any(passes.sizes) and passes.may_be_between_passes:
             self.between_passes += 1
             return
         # The scheduler must not be one of every step. One call may have come before the counter followed, at step 0.

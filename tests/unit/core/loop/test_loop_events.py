@@ -90,6 +90,14 @@ def test_calls_between_passes_count_epochs():
     assert Player(850).play(("pass" + STEP + " end call ") * 3).positions == [1, 2, 3]
 
 
+@pytest.mark.parametrize("dropped", [1, 7])
+def test_calls_between_passes_count_epochs_after_a_resumed_script_has_dropped_its_first_batches(dropped):
+    player = Player(own_position=0)
+    player.passes.start_at(0, resumed=True)
+    player.play("pass" + " take" * dropped + STEP * 2 + " end call pass" + STEP * 3 + " end call")
+    assert (player.positions, player.calls.within_passes) == ([1, 2], 0)
+
+
 def test_the_schedule_of_a_second_stage_begins_with_that_stage():
     player = Player(800, earlier_epochs=2).play("pass" + (STEP + " +10 call") * 2)
     assert (player.passes.epoch, player.positions) == (2, [2, 4])
