@@ -17,7 +17,8 @@ from torch.utils.data import DataLoader
 torch.set_num_threads(1)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-data = torch.ones(634, 1)
+data, steps = torch.ones(634, 1), []
+optimizer.register_step_post_hook(lambda *_: steps.append(1))
 loader = DataLoader(data, 4, shuffle=True)
 
 def loss_of(batch):
@@ -33,7 +34,8 @@ for epoch in range({EPOCHS}):
 EPOCH = """
 def train_one_epoch(model, loader):
     rows, batches = len(data), len(loader)
-    by_loader = by_stored = correct = steps = 0
+    by_loader = by_stored = 0
+    steps.clear()
     by_rows = torch.zeros(())
     for index, batch in enumerate(loader):
         loss = loss_of(batch)
@@ -43,7 +45,7 @@ def train_one_epoch(model, loader):
         by_rows += loss.detach() * len(batch)
         pause()
     by_stored /= batches
-    return index + 1, by_loader / len(loader), by_stored, by_rows.item() / rows
+    return index + 1, len(steps), by_loader / len(loader), by_stored, by_rows.item() / rows
 """
 PLAIN = "loss.backward(); optimizer.step(); optimizer.zero_grad()"
 ACCUMULATING = """(loss / 4).backward()
@@ -79,7 +81,9 @@ SCRIPTS = {
 async def test_each_mean_of_a_constant_loss_is_that_loss(nodes: Nodes, form: str) -> None:
     (path := nodes.folder / "train.py").write_text(HEAD + SCRIPTS[form] + LOOP)
     gate = nodes.folder / "both-train"
-    script, options = [str(path), str(gate)], ["--auto", "--max-restarts=0", "--divide"]
+    # With the gain's extra samples, whole steps on a constant loss would fill the passes up again.
+    sharing = "--divide" if form in ("accumulating", "accelerate") else "--no-adascale"
+    script, options = [str(path), str(gate)], ["--auto", "--max-restarts=0", sharing]
     first = nodes.start("a", *options, script=script)
     second = nodes.start("b", *options, script=script, seeds=[(await first.up()).self_member.address])
     await first.training()
@@ -88,6 +92,8 @@ async def test_each_mean_of_a_constant_loss_is_that_loss(nodes: Nodes, form: str
     for node in (first, second):
         assert await node.ended() == 0, node.text()
         lines = [json.loads(line.partition("means ")[2]) for line in node.text().splitlines() if "] means [" in line]
-        assert [means for _, *means in lines] == [pytest.approx([1, 1, 1])] * EPOCHS, node.text()
+        assert [means for _, _, *means in lines] == [pytest.approx([1, 1, 1])] * EPOCHS, node.text()
         assert min(batches for batches, *_ in lines) < 120
         assert not node.script_warnings()
+        if sharing == "--divide":
+            assert min(batches / steps for batches, steps, *_ in lines) < 3

@@ -94,8 +94,8 @@ class Shares:
         spans = [batch.spans for batch in this.batches[:count]]
         if isinstance(this.shape, Order):
             samples = [this.shape.samples_in(batch) for batch in spans]
-        else:
-            samples = [sum(map(len, batch)) for batch in spans]
+        else:  # the batches that the script took from a stream before it joined have no positions
+            samples = [sum(map(len, batch)) or self._loader.batch_size or 1 for batch in spans]
         return Share(epoch=epoch, samples=samples, weights=this.weights_of(len(samples))) if any(samples) else None
 
     def _is_cut_by_run(self, this: Pass) -> bool:
