@@ -64,6 +64,8 @@ CAVEATS = (
         lambda habits: habits.keeps and habits.event not in ("none", "slow", "late"),
         lambda _: set(),
     ),
+    # A late, slow or restarted node skips epochs that the other has trained. The warning excuses no difference.
+    Caveat("this node has missed epoch", lambda habits: habits.keeps and habits.event != "none", lambda _: set()),
     Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
     # The script averages only one tensor of its copy, so the node cannot follow that average, and rightly says so.
     Caveat("moving average .* may lag", lambda habits: habits.second == "ema", lambda _: set()),
