@@ -40,6 +40,16 @@ HARD_RESTARTS = {
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
     "noise in a loop that counts its batches": Plan(noise="an object", spelling=("next",)),
+    "changes by hand after too early a resume": Plan(
+        nodes=2,
+        stops=(Stop("stopped", 5, "step"),),
+        resumes="always",
+        by_steps="by the loader's length",
+        schedule="exponential",
+        before_pass=(("momentum", ""),),
+        after_pass=(("learning rate", "epoch % 2"), ("weight decay", "")),
+        options=("--replay-epochs", "--no-adascale"),
+    ),
 }
 
 

@@ -29,7 +29,7 @@ class Shape:
 class Player:
     """A loop over epochs of 40 batches of 10 samples. before: samples that the run has trained."""
 
-    def __init__(self, before=0, *, target=0, own_position=0, earlier_epochs=0):
+    def __init__(self, before=0, *, target=0, own_position=0, earlier_epochs=0, saved_epochs=0):
         self.used, self.put_back, self.others, self.target, self._next = [], [], before, target, before
         ledger = Ledger(use=self.used.extend, put_back=self.put_back.extend, release=lambda: None, count=self._count)
         self.passes = Passes(ledger, earlier_epochs=earlier_epochs)
@@ -37,7 +37,7 @@ class Player:
         self.passes.expect(Shape())
         self.passes.start_at(earlier_epochs, resumed=False)
         self.steps = Steps(self.passes, 0)
-        self.calls = SchedulerCalls(self.steps, self.run, own_position=own_position)
+        self.calls = SchedulerCalls(self.steps, self.run, own_position=own_position, saved_epochs=saved_epochs)
         self.step_samples, self.positions = [], []
 
     @property

@@ -21,6 +21,7 @@ from adpsgd_node.auto.counters import hooks
 from adpsgd_node.auto.counters.advice import Advice
 from adpsgd_node.auto.counters.carried import Carried
 from adpsgd_node.auto.counters.counter import Counter
+from adpsgd_node.auto.counters.early_resume import keep_loaded_settings
 from adpsgd_node.auto.counters.epochs import EpochLoop, Reading
 from adpsgd_node.auto.counters.leaving import EpochLeaving
 from adpsgd_node.auto.counters.pacing_index import PacingIndex
@@ -182,6 +183,8 @@ class CounterDriver(EpochDriver):
             self._advice.begin(stack, self._epochs.depth)
             TRAINING_LOOPS.update(loop.key for loop in stack.loops[:1])
             self.ends_range_with_pass = self._epochs.end_range_with_pass(self.loop.took_last_batch)
+            if self._epochs.depth:
+                keep_loaded_settings(self.loop, stack.epoch_loop(self._epochs.depth).site)
             self._expects_main = self._expects_main if self._has_left_epochs else self._may_have_main(stack)
         if not self.loop.steps.detached:
             self._carried.read(stack, list(self._counters.values()), self._epochs.depth)

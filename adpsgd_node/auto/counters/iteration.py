@@ -185,6 +185,8 @@ class _Lap:
                     break
                 self._offset += 1
 
+            if site.after_round is not None:
+                site.after_round()
             if self._offset and self._schedules and self._has_had_all_values():
                 return  # a strict `zip` would complain that its schedule has ended before its range
             if site.has_batch is not None and not site.has_batch(rounds):

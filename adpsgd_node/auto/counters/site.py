@@ -42,6 +42,8 @@ class Site:
     """Whether a `for` loop takes an item of other data with each value, as `enumerate(loader)` does."""
     has_batch: Callable[[int], bool] | None = None
     """For a range that ends with the training pass: returns whether a batch is left after so many rounds of the lap."""
+    after_round: Callable[[], None] | None = None
+    """Is called at the end of each round of a `for` loop."""
     has_schedules: bool = False
     """Whether the items of a `for` loop have further numbers, which jump with the counter."""
     laps: int = 0

@@ -66,7 +66,14 @@ class SchedulerCalls:
     """Counts the calls of one scheduler's `step()`, and derives the scheduler's position from them."""
 
     def __init__(
-        self, steps: Steps, run: Run, *, own_position: int | None, guess_steps: bool = False, span: int = 0
+        self,
+        steps: Steps,
+        run: Run,
+        *,
+        own_position: int | None,
+        guess_steps: bool = False,
+        span: int = 0,
+        saved_epochs: int = 0,
     ) -> None:
         """Start counting at the script's current step.
 
@@ -74,6 +81,7 @@ class SchedulerCalls:
             from a checkpoint of the node.
         guess_steps: whether to assume, until the script's first step, that the scheduler counts steps.
         span: the largest number of calls with which the schedule was written; 0 if it shows none.
+        saved_epochs: the completed epochs of the checkpoint that the script has loaded; 0 if not known.
         """
         self.own_position = own_position
         self.within_passes = self.between_passes = 0
@@ -86,6 +94,7 @@ class SchedulerCalls:
         """Whether the first call has suggested that the run is several calls beyond the script's own checkpoint."""
         self._steps = steps
         self._guess_steps, self._span = guess_steps, span
+        self._saved_epochs = saved_epochs
         self._window: deque[_Interval] = deque()
         """The latest intervals."""
         self._distances: deque[int] = deque(maxlen=WINDOW)
@@ -146,6 +155,8 @@ class SchedulerCalls:
         if steps.made <= BEGINS_WITHIN:
             self.run_began(run)
         if not self.within_passes and any(passes.sizes) and passes.may_be_between_passes:
+            if self.own_position and not (self.between_passes or self.is_resumed):
+                self.own_position -= self._repeated_epochs(self.own_position)
             self.between_passes += 1
             return
         # The scheduler must not be one of every step. One call may have come before the counter followed, at step 0.
@@ -279,6 +290,17 @@ class SchedulerCalls:
         self._alike = self._alike + 1 if in_one_pass and batches == self._usual.batches else 0
         self._window.append(_Interval(batches, others, 1, skipped if passes.shape else 0))
         self._pass = passes.trained
+
+    def _repeated_epochs(self, own_position: int) -> int:
+        """Return the epochs that the script goes through again, although its restored scheduler has counted them.
+
+        With `first = count // len(loader)`, the script begins too early, as `count` has only this node's steps.
+        """
+        # A script may save just before it calls its scheduler.
+        is_from_checkpoint = own_position >= self._saved_epochs - 1
+        if not is_from_checkpoint:
+            return 0
+        return max(0, min(own_position, self._saved_epochs) - self._steps.passes.first_epoch)
 
     def _is_ahead(self, run: Run) -> bool:
         run_batches = self._steps.mean_steps_at(run.progress, run) * (self._steps.passes.step_batches or 1)

@@ -117,6 +117,12 @@ class Rates:
         is_unmeasured = any(calls.within_passes and not calls.measured for calls in new)
         return self._steps.tried == 1 and (is_unmeasured or self._foreign.unproven)
 
+    @property
+    def moves_within_epochs(self) -> bool:
+        """Whether the run may move the learning rate at any step, by a schedule of steps or a shared plateau."""
+        by_steps = any(calls.within_passes for calls in self._calls.values())
+        return by_steps or bool(self._others or self._foreign.followed)
+
     def follow(self, scheduler: Any) -> None:
         """Follow a scheduler that the script has given to `node.follow`.
 
@@ -415,7 +421,12 @@ class Rates:
         self.by_progress |= not is_torch  # nothing shows which rates such a scheduler sets
         own_position = None if is_torch and self._is_restored(scheduler) else position(scheduler)
         calls = SchedulerCalls(
-            self._steps, self._run(), own_position=own_position, guess_steps=named and is_torch, span=span_of(scheduler)
+            self._steps,
+            self._run(),
+            own_position=own_position,
+            guess_steps=named and is_torch,
+            span=span_of(scheduler),
+            saved_epochs=self._restored.saved_epochs or 0,
         )
         planned = functools.partial(schedule.planned_steps, scheduler)
         follower = Follower(

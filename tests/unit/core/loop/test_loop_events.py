@@ -98,6 +98,18 @@ def test_calls_between_passes_count_epochs_after_a_resumed_script_has_dropped_it
     assert (player.positions, player.calls.within_passes) == ([1, 2], 0)
 
 
+@pytest.mark.parametrize(
+    ("first", "own_position", "at_save"),
+    [(2, 5, 5), (2, 6, 6), (2, 4, 5), (2, 2, 5), (4, 4, 5), (4, 5, 5)],
+    ids=["loaded", "called before the pass", "saved before its call", "not loaded", "a repeated epoch", "a lag of one"],
+)
+def test_a_scheduler_counts_no_epoch_twice_if_the_script_resumes_too_early(first, own_position, at_save):
+    player = Player(5 * 400, own_position=own_position, saved_epochs=5)
+    player.passes.start_at(first, resumed=True)
+    player.play(("pass" + STEP + " end call ") * (6 - first))
+    assert player.positions[-2:] == [at_save, at_save + 1]
+
+
 def test_the_schedule_of_a_second_stage_begins_with_that_stage():
     player = Player(800, earlier_epochs=2).play("pass" + (STEP + " +10 call") * 2)
     assert (player.passes.epoch, player.positions) == (2, [2, 4])
