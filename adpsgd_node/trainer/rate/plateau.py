@@ -55,16 +55,21 @@ class SharedPlateau:
         rate_is_edited: bool = False,
         is_restored: bool = False,
         saved_rate: float = 0.0,
+        saved_epochs: int = 0,
     ) -> None:
         """Take over the scheduler's `step`.
 
         rate_is_edited: whether the user has changed the script's rate, which then replaces that of earlier cuts.
         is_restored: whether the node's checkpoint has restored the scheduler, while the script begins at epoch 0.
         saved_rate: the first group's rate in the checkpoint from which the run resumes; 0 if there is none.
+        saved_epochs: the completed epochs of the checkpoint that the script has loaded; 0 if not known.
         """
         self.scheduler, self.channel = scheduler, channel
         self._state = Plateau()
         self._skipping, self._is_behind = False, True
+        self._saved_epochs = saved_epochs
+        self._repeats_epoch = False
+        """Whether the scheduler that the script has restored has had the call of the present epoch already."""
         self._obsolete = channel.heard() if rate_is_edited else None
         self._saved_rate, self._ahead = saved_rate, channel.heard() if saved_rate else None
         """`_ahead`: the run's state, while it is of a later epoch than the model, as after a kill of all nodes."""
@@ -89,6 +94,8 @@ class SharedPlateau:
 
     def before_step(self, *, skipping: bool, epoch: int = -1) -> None:
         """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""
+        # With `first = count // len(loader)`, the script begins too early, as `count` has only this node's steps.
+        self._repeats_epoch = skipping and 0 <= epoch < min(self.reached, self._saved_epochs)
         if self.reached != epoch:  # only one call in each epoch shows when the script reaches that state
             self._ahead = None
         # At the start and in skipped epochs, a checkpoint or another scheduler may have set a rate without the cuts.
@@ -103,6 +110,8 @@ class SharedPlateau:
 
     def _on_call(self, call: _Call) -> None:
         """Make the script's call of `step`, unless another node has made that call."""
+        if self._repeats_epoch:
+            return
         self.reached += 1
         if self._skipping:
             self._skipped.append(call)

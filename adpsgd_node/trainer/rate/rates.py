@@ -459,7 +459,12 @@ class Rates:
         saved = next((rates[0] for optimizer, rates in at_join if rates and optimizer is scheduler.optimizer), 0.0)
         self._plateaus.append(
             SharedPlateau(
-                scheduler, channel, rate_is_edited=edited, is_restored=self._is_restored(scheduler), saved_rate=saved
+                scheduler,
+                channel,
+                rate_is_edited=edited,
+                is_restored=self._is_restored(scheduler),
+                saved_rate=saved,
+                saved_epochs=self._restored.saved_epochs or 0,
             )
         )
 

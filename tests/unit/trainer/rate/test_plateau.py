@@ -65,6 +65,19 @@ def test_the_history_in_a_newer_checkpoint_of_the_script_becomes_the_runs(known)
         restored.step(metric)
 
 
+def test_a_script_that_resumes_too_early_makes_no_call_of_its_checkpoints_epochs_again():
+    run, alone, restored = Run(), scheduler(), scheduler()
+    for metric in (3, 2, 1, 1):
+        alone.step(metric)
+        restored.step(metric)
+    resumed = SharedPlateau(restored, node_of(run).channel, saved_epochs=4)
+    for epoch in (2, 3):
+        resumed.before_step(skipping=True, epoch=epoch)
+        restored.step(1)
+    resumed.before_step(skipping=False, epoch=4)
+    assert (rates(restored), restored.last_epoch) == (rates(alone), 4)
+
+
 def test_a_rate_that_the_user_has_edited_replaces_that_of_earlier_cuts():
     run = Run(RunState(plateau=CUT))
     node = node_of(run, rate_is_edited=True)
