@@ -10,6 +10,7 @@ import filecmp
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from adpsgd_node.resume.files import journal
 from adpsgd_node.resume.files.kept_files import is_cut_off, is_model
@@ -49,6 +50,47 @@ def note_logs(new: Snapshot, old: Snapshot, logs: Iterable[str]) -> None:
     """Stamp the logs as they were at the beginning of the snapshot's epoch, to show whether they have that epoch."""
     for path in logs if new.epoch >= 0 else ():
         new.stamps[path] = old.stamps.get(path, []) if new.epoch == old.epoch else _stamp(path)
+
+
+class HiddenScores:
+    """Finds the scores whose comparison the source does not show, as in `best = library.save_if_better(loss, best)`.
+
+    Such a number has changed twice along with the same file of a model, and both have then stayed for a whole epoch.
+    """
+
+    def __init__(self, stored: Snapshot) -> None:
+        self.places = {tuple(value.place) for value in stored.values if value.role == Role.SCORE.value}
+        """The variables that are scores, whatever the source shows."""
+        self._changes: dict[str, _Change] = {}
+
+    def note(self, new: Snapshot, changed: list[str]) -> None:
+        """Give such numbers their role and their files in a snapshot. changed: the files since the last one."""
+        for value in new.values:
+            if value.role != Role.OTHER.value or not value.is_measurement:
+                continue
+            last = self._changes.get(value.name)
+            if last is None or last.text != repr(value.data):
+                models = {path for path in changed[-MAX_STAMPS:] if is_model(path, or_archive=True)}
+                again = models & last.saved if last else set()
+                self._changes[value.name] = _Change(repr(value.data), new.epoch, models, again)
+                continue
+            last.saved.difference_update(changed)
+            last.saved_again.difference_update(changed)
+            if last.saved_again and 0 <= last.epoch < new.epoch:
+                self.places.add(tuple(value.place))
+                value.role = Role.SCORE.value
+                new.best_files[value.name] = sorted(last.saved_again)[:MAX_BEST_FILES]
+
+
+class _Change(NamedTuple):
+    """The latest change of a number."""
+
+    text: str
+    epoch: int
+    saved: set[str]
+    """The models that the script has saved along with it, and not since."""
+    saved_again: set[str]
+    """Those of them that it had saved along with the change before, too."""
 
 
 class ReplayedBest:

@@ -28,6 +28,7 @@ import torch
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume import best_files
 from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.earlier_folders import EarlierFolders
 from adpsgd_node.resume.files.file_watch import WATCHED, files_at_join, patch
 from adpsgd_node.resume.files.journal import BESIDE, KEPT_FOLDER
 from adpsgd_node.resume.files.kept_files import KeptFiles, is_model
@@ -39,7 +40,7 @@ from adpsgd_node.resume.snapshot import (
     read_snapshot,
     write_snapshot,
 )
-from adpsgd_node.resume.variables import TOGETHER, LoopVariables, have_changed
+from adpsgd_node.resume.variables import TOGETHER, LoopVariables, changed_texts, texts_of
 from adpsgd_node.source.loop_code import OuterLoop
 from adpsgd_node.source.loop_data import LoopData, Role, Variable
 
@@ -146,6 +147,12 @@ class ScriptMemory:
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
+        self._hidden_scores = best_files.HiddenScores(self._stored)
+        self._folders: EarlierFolders | None = None
+        self._has_compared_texts = False
+        if self._files is not None and host.leads:
+            self._folders = EarlierFolders(self._files, host.warn, host.inform)
+            self._files.fetch_missing = self._folders.fetch
 
     def _watch_files(self, folder: Path) -> KeptFiles:
         self._undo.enter_context(patch(os, torch.serialization, safetensors.torch))
@@ -197,6 +204,8 @@ class ScriptMemory:
         files.flush()  # a script that is stopped does not close its log
         changed, self._is_urgent = files.take_changed(), False
         self._snapshots += 1
+        if self._folders is not None:
+            self._folders.note_saved(changed[-best_files.MAX_STAMPS :], copies=not point.by_framework)
         if variables is not None:  # the script may have created further objects, or got a counter
             self.is_watching |= self._snapshots in (2, 8, 64) or variables.data.counters != point.counters
         values = self._of_trainer() if self._of_trainer else variables.capture() if variables else []
@@ -213,7 +222,8 @@ class ScriptMemory:
             )
             best_files.note_files(new, last, changed)
             best_files.note_logs(new, last, files.logs.copy())
-            new.texts = variables.texts_in(best_files.paths_of(new)) if variables else {}
+            self._hidden_scores.note(new, changed)
+            new.texts = variables.texts_in(list(new.stamps)) if variables else {}
             try:
                 write_snapshot(files.folder, new)
             except OSError as error:
@@ -255,7 +265,7 @@ class ScriptMemory:
         if again or known is None or known.data.counters != point.counters or not self._sees_variables():
             with self._reading_script():
                 data = LoopData(point.counters, by_epochs=point.epoch >= 0 and not point.counters)
-                self._variables = LoopVariables(data, self._host.model, self._began_s)
+                self._variables = LoopVariables(data, self._host.model, self._began_s, self._hidden_scores.places)
 
     @contextlib.contextmanager
     def _reading_script(self) -> Iterator[None]:
@@ -270,6 +280,7 @@ class ScriptMemory:
                 self._report_problems()
 
     def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
+        self._fill_new_folders()
         recent = self._note_replayed_files(files)
         if skips and point.epoch != self._last.epoch:
             files.lacks_entry = None  # other nodes have trained on, so the model was not that of the snapshot's epoch
@@ -289,6 +300,22 @@ class ScriptMemory:
         files.allows_removal = self._phase is not Phase.REPEATING and 0 <= self._last.epoch < point.epoch
         files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
+
+    def _fill_new_folders(self) -> None:
+        """Copy the earlier files to a folder that is named after this start, before the script's loop uses it."""
+        if self._folders is None or self._has_compared_texts:
+            return
+        self._has_compared_texts = True
+        if self._is_edited and not self._host.point().progress:  # nothing is left of the earlier experiment's training
+            return
+        # The script measures its best score again, so the files of that score must be those of the replay.
+        with self._reading_script():
+            self._folders.begin(changed_texts(self._stored.texts), except_for=best_files.paths_of(self._stored))
+
+    @property
+    def _copies(self) -> set[str]:
+        """The files that the node has copied from an earlier folder. Their originals stand for them in a snapshot."""
+        return set() if self._folders is None else self._folders.copies
 
     def _repeats_own_epochs(self, files: KeptFiles) -> bool:
         """Return whether the script repeats its epochs. Without a record, any skipped epoch may be its own."""
@@ -344,6 +371,7 @@ class ScriptMemory:
         self._patience = {}
         if self._files is not None and self.is_catching_up:
             if is_first:  # that code may read a file that the script has begun again before its loop
+                self._fill_new_folders()
                 self._files.put_back()
             # Restored any later, such a snapshot would replace the newer data from the record of this epoch.
             if self._phase is Phase.REPEATING and 0 <= self._stored.epoch <= (point := self._host.point()).epoch:
@@ -389,7 +417,7 @@ class ScriptMemory:
             return
 
         # The script may have written files between its last snapshot and its stop.
-        written = [path for path in files.record.in_training if path in files.protected]
+        written = [path for path in files.record.in_training if path in files.protected and path not in self._copies]
         newer = best_files.changed_since(snapshot, written, files.journal.at_start)
         best_files.renew_stamps(snapshot, except_for={*newer, *files.created})
         why_no_best = self._why_no_best(files, snapshot)
@@ -453,8 +481,9 @@ class ScriptMemory:
         if missing := best_files.missing_file(snapshot, files.created):
             return f"{missing} is missing or incomplete"
         saved_in = {os.path.dirname(path) for path in list(files.changed) if is_model(path)}
-        has_moved = bool(saved_in) and saved_in.isdisjoint(map(os.path.dirname, files.protected))
-        if best_files.paths_of(snapshot) and (has_moved or have_changed(snapshot.texts)):
+        has_moved = bool(saved_in) and saved_in.isdisjoint(map(os.path.dirname, files.protected - self._copies))
+        best = best_files.paths_of(snapshot)
+        if best and (has_moved or changed_texts(texts_of(best, snapshot.texts))):
             return "the script saves its models in another place at each start"
         return ""
 
@@ -463,6 +492,8 @@ class ScriptMemory:
         may_be_results = self._variables is None or self._has_finished
         files.release(keep=files.created if may_be_results else self._replayed_best.paths)
         self._phase = Phase.TRAINING
+        if self._folders is not None and not self._of_trainer:
+            self._folders.fill()
         unsure, self._unsure = self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables

@@ -52,6 +52,14 @@ class Value:
         return not self.data
 
     @property
+    def is_measurement(self) -> bool:
+        """Whether this is a single number, and no plain integer such as a count."""
+        match self.data:
+            case float() | {"numpy": [_, None | [], _]} | {"tensor": [_, [], *_]}:
+                return True
+        return False
+
+    @property
     def is_of_best(self) -> bool:
         return self.role in (Role.SCORE.value, Role.DECIDED.value)
 
@@ -73,9 +81,9 @@ class Snapshot:
     best_files: dict[str, list[str]] = field(default_factory=dict)
     """For each score, the models that the script has saved along with its last change."""
     texts: dict[str, str] = field(default_factory=dict)
-    """The constants of the script that are a part of these paths, by their names."""
+    """The constants of the script that are a part of the paths in `stamps`, by their names."""
     stamps: dict[str, list[int]] = field(default_factory=dict)
-    """Size and time of these files, and of those that the script has written last."""
+    """Size and time of the scores' files, and of those that the script has written last."""
     files: int = 0
     """The number of files that the script had written."""
 

@@ -7,7 +7,7 @@ import io
 import os
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -27,13 +27,17 @@ SET_UP_S = 3600.0
 LEAST_CLOCK_S = 10.0
 """No script trains that soon after its machine has booted, so a smaller value is rather a loss."""
 
+_WORKING_DIRECTORY = "working directory"
+"""Stands among the names of the script's constants. Hydra changes to a new folder at each start."""
+
 
 class LoopVariables:
     """The variables of one plain loop."""
 
-    def __init__(self, data: LoopData, model: torch.nn.Module, began_s: float) -> None:
-        """began_s: when the script has joined, by `time.monotonic`."""
+    def __init__(self, data: LoopData, model: torch.nn.Module, began_s: float, scores: Collection[Place] = ()) -> None:
+        """began_s: when the script has joined, by `time.monotonic`. scores: see `HiddenScores.places`."""
         self.data, self._model, self._began_s = data, model, began_s
+        self._scores = scores
 
     def capture(self) -> list[Value]:
         """Return the present values. Scores come first and long lists last, in case not all of them fit."""
@@ -44,6 +48,8 @@ class LoopVariables:
         values, room, lost = list[tuple[Value, object]](), MAX_DATA_BYTES, dict[object, str]()
         for variable, present in found:
             value = Value(place=list(variable.place), role=variable.role.value, in_place=variable.in_place)
+            if variable.role is Role.OTHER and variable.place in self._scores:
+                value.role = Role.SCORE.value
             # The script may plot one history over another of the same length, or look its entries up there.
             group: object = _length(present) if variable.role is Role.HISTORY else variable.group
             encoder = Encoder(room, weights)
@@ -96,10 +102,11 @@ class LoopVariables:
         return failed
 
     def texts_in(self, paths: list[str]) -> dict[str, str]:
-        """Return those of the script's constants that are a part of these paths."""
-        texts = {"\n".join(place): text for place, text in self.data.constant_texts(Places())} if paths else {}
-        parts = ((name, text, os.path.basename(text.rstrip(os.sep))) for name, text in texts.items())
-        return {name: text for name, text, part in parts if len(part) > 1 and any(part in path for path in paths)}
+        """Return those of the script's constants, and its working directory, that are a part of these paths."""
+        if not paths:
+            return {}
+        texts = {"\n".join(place): text for place, text in self.data.constant_texts(Places())}
+        return texts_of(paths, texts | {_WORKING_DIRECTORY: _working_directory()})
 
     def patience(self) -> dict[Variable, Any]:
         """Return the counts of validations without an improvement, and the flags that they may set."""
@@ -139,11 +146,32 @@ class LoopVariables:
         return isinstance(value, io.BytesIO | bytes) or has_weight(value, weight_shapes(self._model))
 
 
-def have_changed(texts: dict[str, str]) -> bool:
-    """Return whether a result of `texts_in` is out of date, as with a folder that is named after the start."""
-    places = Places()
-    found = ((places.get(tuple(name.split("\n"))), text) for name, text in texts.items())
-    return any(present is not UNKNOWN and str(present) != text for present, text in found)
+def texts_of(paths: list[str], texts: dict[str, str]) -> dict[str, str]:
+    """Return those of these named texts that are a part of one of the paths."""
+    joined = "\n".join(paths)
+
+    def is_part(text: str) -> bool:
+        # Hydra's folder for the first job of a sweep is `DATE/0`. A single character is in a path by chance.
+        forms = os.path.normpath(text), os.path.basename(text.rstrip(os.sep))
+        return any(len(form) > 1 and form in joined for form in forms)
+
+    return {name: text for name, text in texts.items() if is_part(text)}
+
+
+def changed_texts(texts: dict[str, str]) -> dict[str, str]:
+    """Return the present value for each result of `texts_in` that has another, as a dated folder has."""
+    places, changed = Places(), {}
+    for name, text in texts.items():
+        present = _working_directory() if name == _WORKING_DIRECTORY else places.get(tuple(name.split("\n")))
+        if present is not UNKNOWN and str(present) != text:
+            changed[text] = str(present)
+    return changed
+
+
+def _working_directory() -> str:
+    with contextlib.suppress(OSError):  # the script may have removed it
+        return os.getcwd()
+    return ""
 
 
 def _length(value: Any) -> int:

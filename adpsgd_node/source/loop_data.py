@@ -79,6 +79,7 @@ class LoopData:
                 self._updates[update.name].append((code, update))
         codes = self._code.codes
         self._compared = {name for code in codes for name in code.updates.compared}
+        self._ranked = {name for code in codes for name in code.updates.ranked}
         exits = {(one.code.co_filename, at): names for one in codes for at, names in one.updates.exits.items()}
         self._in_exits = set[str]().union(*exits.values())
         self._deciding = self._depending_on({name for name, found in self._updates.items() if self._judges(found)})
@@ -146,7 +147,11 @@ class LoopData:
             resets = (one for one in updates if one.branch and not one.count)
             return name in self._in_exits and any(name not in one.conditions for one in resets)
         # A history can take the place of a score: `if loss <= min(losses)`.
-        return name in self._compared and all(one.how is How.ADD for one in updates)
+        if name in self._compared and all(one.how is How.ADD for one in updates):
+            return True
+        # `losses[epoch] = loss`. A table that each step fills has the priorities of samples, or the like.
+        is_by_epochs = all(code.depth_at(one.line) < self._code.depth for code, one in found)
+        return name in self._ranked and is_by_epochs and all(one.how is How.SET_ITEM for one in updates)
 
     def _depending_on(self, names: set[str]) -> set[str]:
         """Add the variables that change under a condition on these names, and the functions that use any of them."""

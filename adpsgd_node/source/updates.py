@@ -73,13 +73,22 @@ class Updates:
         self.names = [(name, one.lineno) for one in nodes if (name := _name(one))]
         """All names in the statements, each with its line."""
         self.calls: list[ast.Call] = [one for one in nodes if isinstance(one, ast.Call)]
-        self.compared = _compared(nodes)
+        self.ranked = _ranked(nodes)
+        """The containers with whose best entry the statements compare something."""
+        self.compared = _compared(nodes) | self.ranked
         self.updates: list[Update] = []
         self.exits: dict[int, Names] = {}
         """For the line of each `while`, and of each `if` that leaves a loop, the names that decide."""
         self._file = file
-        self._counts = {_name(found[0]) for one in nodes if (found := incremented(one))}
-        self._counts |= {name for one in nodes if isinstance(one, ast.For) for name in names_in(one.target)}
+        indices = {name for one in nodes if isinstance(one, ast.For) for name in names_in(one.target)}
+        simple = [one for one in nodes if isinstance(one, ast.Assign | ast.AugAssign | ast.AnnAssign | ast.Expr)]
+        self._sums = indices | {_name(found[0]) for one in simple if (found := incremented(one))}
+        """The variables that the statements count up or add to."""
+        assigned = {variable_of(target)[0] for one in simple if not incremented(one) for target, *_ in _changes(one)}
+        assigned |= {one.target.id for one in nodes if isinstance(one, ast.NamedExpr)}
+        self._counts = indices | (self._sums - assigned)
+        """Those of them that only grow. A sum that begins again, as that of a validation's losses, is a measurement."""
+        self._measured = assigned - indices
         self._first_reads: dict[str, int] = {}
         self._flags: dict[str, Names] = {}
         for node in nodes:
@@ -130,8 +139,11 @@ class Updates:
         is_read = self._first_reads.get(name, target.lineno + 1) <= target.lineno or name in read
         # A method may leave the comparison to another one.
         is_compared = (is_read and name in conditions) or (bool(owner) and name in compared_in(self._file))
-        is_chosen = is_compared and bool((conditions & read) - self._counts - {name, owner})
-        keeps_best = (is_extreme or is_chosen) and not count and name not in self._counts
+        sources = read - self._counts - {name, owner}
+        # `if losses[-1] < best: best = loss` has two names for one measurement.
+        is_replaced = is_read and name in conditions and name in self.compared and bool(sources & self._measured)
+        is_chosen = (is_compared and bool(sources & conditions)) or is_replaced
+        keeps_best = (is_extreme or is_chosen) and not count and name not in self._sums
         is_arithmetic = isinstance(getattr(value, "body", value), ast.BinOp) and name in read
         if how is How.ASSIGN and _name(target) != name:
             how = How.SET_ITEM
@@ -168,6 +180,8 @@ def _changes(statement: ast.AST) -> Iterator[tuple[ast.expr, How, ast.expr | Non
                 yield from ((one, How.ASSIGN, part) for target in targets for one, part in _pairs(target, value))
             case ast.AnnAssign(target, _, ast.expr() as value):
                 yield target, How.ASSIGN, value
+            case ast.AugAssign(target, ast.Add(), ast.List()):
+                yield target, How.ADD, None
             case ast.AugAssign(target, sign, value):
                 yield target, How.ASSIGN, ast.BinOp(target, sign, value)
             case ast.Delete(targets):
@@ -229,6 +243,37 @@ def _compared(nodes: Sequence[ast.AST]) -> Names:
             counted = {part for call in calls if called_name(call) == "len" for part in ast.walk(call)}
             found |= {_name(one) for one in ast.walk(test) if one not in counted}
     return Names(found)
+
+
+def _ranked(nodes: Sequence[ast.AST]) -> Names:
+    """Return the containers in `loss <= min(losses)` and `all(loss < other for other in losses)`.
+
+    A variable may lie in between: `best_epoch = argmin(losses)`, and then `if best_epoch == epoch`.
+    """
+    tests = [one for one in nodes if isinstance(one, ast.Compare)]
+    tested = Names().union(*map(names_in, tests))
+    values = [one.value for one in nodes if isinstance(one, ast.Assign) and _name(one.targets[0]) in tested]
+    containers: list[ast.expr] = []
+    for node in walk([*tests, *values]):
+        if isinstance(node, ast.Call) and called_name(node) in _EXTREMES:
+            if len(node.args) == 1:
+                containers.append(node.args[0])
+            elif not node.args and isinstance(node.func, ast.Attribute):
+                containers.append(node.func.value)
+    for node in nodes:
+        match node:
+            case ast.Call(ast.Name("all" | "any"), [ast.GeneratorExp(ast.Compare(ops=[order]), [loop])]):
+                if isinstance(order, _ORDERS):
+                    containers.append(loop.iter)
+    return Names(filter(None, map(_container_in, containers)))
+
+
+def _container_in(node: ast.expr) -> str:
+    """Return the name of `losses` in `losses[:epoch]` and `losses.values()`."""
+    match node:
+        case ast.Call(ast.Attribute(owner, "values"), []):
+            return _container_in(owner)
+    return variable_of(node)[0]
 
 
 @functools.cache

@@ -11,5 +11,6 @@ Two invariants hold, and the second comes first:
 - `kept_files` decides which of these changes are to be undone, by the record of `written_files`.
 - `journal` undoes them, also after a crash. It has an `aside_file` for each path.
 - `withdrawn_files` helps a script that counts on a file which its replay had created.
+- `earlier_folders` copies the earlier files for a script that writes to a new folder at each start.
 - `config_files` finds the script's configuration among the files that it reads.
 """

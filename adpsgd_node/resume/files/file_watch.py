@@ -86,6 +86,11 @@ class FileWatch:
                     self._report(lambda: files.before_read(_real_path(file)))
             elif self.listeners:
                 self._report(lambda: self._notify(_real_path(file), writes=False))
+            try:
+                return open_(file, mode, *given, **named)
+            except FileNotFoundError:
+                if files is None or not self._report(lambda: files.fetch_missing(_real_path(file))):
+                    raise
             return open_(file, mode, *given, **named)
         if "b" in mode and "a" not in mode:
             self._report(self._announce_save)

@@ -25,15 +25,18 @@ import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
+from types import CodeType
 from typing import IO, Any
 
 from adpsgd_node.resume.files.aside_file import Change, PathKind
 from adpsgd_node.resume.files.journal import Journal, keep_beside
 from adpsgd_node.resume.files.open_files import OpenFile, OpenFiles, Use, mapped_files
 from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles
+from adpsgd_node.source.frames import script_frames
 from adpsgd_node.system.source_files import is_installed
 
 MAX_LOGS = 32
+MAX_TRACED_FOLDERS = 256
 MAX_UNLISTED = 8
 """Most models, and most other files, that one start copies because they are older than the record."""
 QUIET_S, MAX_QUIET_WAITS = 0.2, 25
@@ -56,7 +59,7 @@ class KeptFiles:
         self.journal = Journal(folder, self.open_files)
         self.problems, self.withdrawn = self.journal.problems, self.journal.withdrawn
         self.has_joined = False
-        self.earlier = frozenset(self.record.in_training)
+        self.earlier = set(self.record.in_training)
         """The files of the training in earlier starts."""
         self.protected = set(self.earlier)
         self.created: set[str] = set()
@@ -65,6 +68,8 @@ class KeptFiles:
         """The first files that the script has appended to, or had open at a snapshot."""
         self.new_folders: set[str] = set()
         """The folders that this start has created, and in which no earlier training has written a file."""
+        self.folder_calls: dict[str, list[tuple[CodeType, int]]] = {}
+        """The script's running lines when it created each of the first of these folders, after a restart."""
         self.changed: dict[str, None] = {}
         """The files that the script has changed since it joined, or since the reader has cleared this."""
         self.removed: set[str] = set()
@@ -72,11 +77,14 @@ class KeptFiles:
         self.before_access: Callable[[], None] = lambda: None
         """Is called before the script opens or changes a file, while files are protected."""
         self.on_change: Callable[[Change], None] = lambda _: None
+        self.fetch_missing: Callable[[str], bool] = lambda _: False
+        """Is called if the script cannot read a file, as that is missing; returns whether the file has been made."""
         self.lacks_entry: Callable[[str], bool] | None = None
         """Returns whether a log lacks the epoch that the script skips, so that the next `put_back` leaves it alone."""
         self.allows_removal = False
         """Whether the script is past its own epochs, and may rotate a file away that is still protected."""
-        self._earlier_folders = _folders_of(self.earlier)
+        self.earlier_folders = _folders_of(self.earlier)
+        """The folders in which the training has written a file in earlier starts, and those above them."""
         self._is_restart = bool(self.earlier) or not self.record.is_complete
         self._repeats = self._skips = False
         self._results: set[str] = set()
@@ -149,8 +157,10 @@ class KeptFiles:
             self._results.add(path)
         with self.journal.changing(path, Change.UNLINK) if is_undone else contextlib.nullcontext():
             yield
-        if is_new and path not in self._earlier_folders and len(self.new_folders) < MAX_FILES:
+        if is_new and path not in self.earlier_folders and len(self.new_folders) < MAX_FILES:
             self.new_folders.add(path)
+            if self.earlier and len(self.folder_calls) < MAX_TRACED_FOLDERS:
+                self.folder_calls[path] = [(frame.f_code, frame.f_lineno) for frame in script_frames()]
 
     def before_read(self, path: str) -> None:
         """Bring a file back that the replay had created, as the script needs it."""
@@ -207,7 +217,7 @@ class KeptFiles:
 
     def is_gone_by_restart(self, path: str) -> bool:
         """Return whether the script may count on a file or a folder that is gone, so that removing it must succeed."""
-        is_earlier = self.protects and self.has_joined and (path in self.earlier or path in self._earlier_folders)
+        is_earlier = self.protects and self.has_joined and (path in self.earlier or path in self.earlier_folders)
         is_listed = is_earlier or path in self.withdrawn.files or path in self.withdrawn.folders
         return (is_listed or path in self.removed) and not os.path.lexists(path)
 
@@ -224,6 +234,14 @@ class KeptFiles:
         for opened in self.open_files.named():
             self._add(opened.path)
         self._maps = {path: _state_of_map(path) for path in mapped_files() & self.record.before_training}
+
+    def adopt(self, path: str) -> None:
+        """Count a copy that the node has made as a file of the script's earlier training."""
+        self.withdrawn.drop(path)
+        self._add(path)
+        if self.protects:
+            self.protected.add(path)
+            self.earlier.add(path)
 
     def flush(self) -> None:
         """Flush the files that the script has open for writing, and record the mapped ones that it has changed."""

@@ -273,6 +273,50 @@ def test_a_score_whose_model_is_gone_is_not_restored(desk: Desk, keeps: str, rea
     assert (files().get("start75/best.before-restart.pt") == 0.5) == ("{out}/" in keeps)
 
 
+SAVE = "torch.save(validate(), 'best.pt')"
+SUM = "total = 0.0\nfor part in range(2): total += validate() / 2\n"
+SPELLINGS = {
+    "a sum": f"{SUM}if total < best:\n    best = total\n    {SAVE}",
+    "a sum that is divided in the test": f"{SUM}if total / 2 < best:\n    best = total / 2\n    {SAVE}",
+    "a sum that begins again afterwards": "running = running + validate()\n"
+    f"if running < best:\n    best = running\n    {SAVE}\nrunning = 0",
+    "a count of errors": "errors = 0\nfor row in range(int(2 * validate())): errors += 1\n"
+    f"if errors < best:\n    best = errors\n    {SAVE}",
+    "two names": f"loss = validate()\nlosses.append(loss)\nif losses[-1] < best:\n    best = loss\n    {SAVE}",
+    "an index": f"losses += [validate()]\nlowest = numpy.argmin(losses)\nif lowest == at: {SAVE}",
+    "a table": f"table[at] = validate()\nif table[at] == min(table.values()): {SAVE}",
+    "all": f"loss = validate()\nif all(loss < other for other in losses): {SAVE}\nlosses.append(loss)",
+    "a library": "best = hidden(validate(), best)",
+}
+HIDDEN = "exec('def hidden(loss, best):\\n if loss < best: torch.save(loss, \"best.pt\")\\n return min(loss, best)')\n"
+
+
+@pytest.mark.parametrize("keeps", SPELLINGS.values(), ids=SPELLINGS)
+def test_after_an_edit_the_best_model_is_kept_however_its_score_is_spelled(desk: Desk, keeps: str) -> None:
+    source = f"import numpy\n{HIDDEN}best, running, losses, table = 99.0, 0, [], {{}}\n{EPOCHS}{indented(keeps)}"
+    desk.start(source, stop=55)
+    desk.start(source, before=55, edits=1, stop=65)
+    assert torch.load("best.before-restart.pt") == 0.5
+    (warning,) = desk.warnings
+    assert "was edited" in warning
+
+
+@pytest.mark.parametrize(
+    "keeps",
+    [
+        "seen += len([at])\nif seen - mark >= 2:\n    mark = seen\n    torch.save(at, 'last.pt')",
+        "if at in (0, 2): rate = rate / 2\ntorch.save(at, f'{at}.pt')",
+        "rate = 0.9 * rate + validate()\ntorch.save(at, 'last.pt')",
+    ],
+    ids=["a mark", "a cut", "a smoothed loss"],
+)
+def test_other_numbers_that_change_with_a_save_are_no_scores(desk: Desk, keeps: str) -> None:
+    source = f"seen, mark, rate = 0, 0, 1.0\n{EPOCHS}{indented(keeps)}"
+    desk.start(source, stop=55)
+    desk.start(source, before=55, edits=1, stop=65)
+    assert not desk.warnings
+
+
 @pytest.mark.parametrize(("checkpoint", "warnings"), [(30, 0), (15, 1)])
 def test_a_kill_right_after_a_save_loses_no_best_model(desk: Desk, checkpoint: int, warnings: int) -> None:
     desk.start(PLAIN.replace(END, "    if at == 2: raise KeyboardInterrupt"))
