@@ -23,7 +23,7 @@ from adpsgd_node.source.frames import running_frames
 from adpsgd_node.source.syntax import is_variable, walk
 from adpsgd_node.source.values import attributes_of
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.node import Node, add_remark
+from adpsgd_node.trainer.node import Node, add_remark, loop_of
 from adpsgd_node.trainer.reporting.warning import warn
 
 MAX_PARTS = 256
@@ -115,6 +115,8 @@ class SecondModel:
         optimizer, too.
         """
         if self.is_outside(optimizer):
+            if (loop := loop_of(self._node)).steps.detached:
+                loop.unshared_time.outside_step()
             if not self._warned and has_model(optimizer):
                 self._warn(
                     f"a second model is trained by {described(optimizer)}, outside the run: each node trains it alone "

@@ -100,6 +100,8 @@ class Summary:
     def _target(self) -> str:
         loop = self._loop
         samples, size = self._target_samples(), loop.epoch_samples
+        if not samples and loop.check.has_fixed_epochs:
+            return "none, as each node makes all steps of the script"
         if not samples and size:
             return (
                 "not yet known. If the loop saves the final model, start the nodes with --epochs N, where N is the "

@@ -45,7 +45,7 @@ from adpsgd_node.core.assignment.message import Assignment
 from adpsgd_node.core.assignment.order_seed import OPEN_SEED
 from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
-from adpsgd_node.core.assignment.same_batches import are_same
+from adpsgd_node.core.assignment.same_batches import BatchDigests, are_same
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.run.progress import OwnCount, Totals
 from adpsgd_node.core.run.run_state import Run
@@ -154,7 +154,7 @@ class SampleSharing:
         """Samples in a step of the script."""
         self._data_sums: DataSums = ()
         """Sums over a few samples of this node's training set; empty if its script has not read any."""
-        self._compared_batches = 0
+        self._compared_batches: tuple[int, BatchDigests] = (0, ())
         """The digest of this node's first batches that was last sent to peers for comparison."""
         self._lane: LaneReport | None = None
         """The trainer's latest report about its stream; None if it reads none."""
@@ -178,13 +178,12 @@ class SampleSharing:
             return
         header = model_buffer.header
         self.seed.follow(header.assigned, asyncio.get_running_loop().time(), founder=self.founder)
-        if header.batches_digest != self._compared_batches:
-            self._compared_batches = header.batches_digest
+        if (digests := (header.batches_digest, header.batch_digests)) != self._compared_batches:
+            self._compared_batches = digests
             self._send_for_comparison()
         if self._enabled and header.own_lane.version != self._lane_version:
             self._follow_lane(header)
         if not self._gossips and header.batch_digests:
-            self._send_for_comparison()
             self._begin_gossip()  # for nodes that join later, and cannot call this one
         size, batch = header.assigned.wanted
         if self._protocol is None and not (size and batch):  # the trainer may have written only one of the two so far

@@ -319,6 +319,12 @@ class Header(ctypes.Union):
     """1 if an optimizer of the script has the option `momentum`, and that option is 0."""
     unlike_adam = _Field(_TRAINER + 672, WHOLE, int)
     """1 if an optimizer of the script lacks Adam's separate scale for each value, such as SGD or Muon."""
+    no_op_s = _Field(_TRAINER + 680, REAL, float)
+    """Seconds that the script has spent on steps that change nothing."""
+    outside_s = _Field(_TRAINER + 688, REAL, float)
+    """Seconds for which the script has trained alone after its node has finished, as in a later fold."""
+    makes_all_steps = _Field(_TRAINER + 696, WHOLE, int)
+    """1 if the script's loop is as long on each node as on one machine, so that the run saves no time."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 

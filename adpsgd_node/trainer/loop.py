@@ -40,6 +40,7 @@ from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
+from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.drivers.driver import LoopDriver
@@ -54,6 +55,7 @@ from adpsgd_node.trainer.reference import OwnBatch
 from adpsgd_node.trainer.reporting.script_log import mark_ended
 from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
+from adpsgd_node.trainer.reporting.unshared_time import UnsharedTime
 from adpsgd_node.trainer.reporting.warning import inform, log_decision, warn
 from adpsgd_node.trainer.training import Restored, Training
 
@@ -154,7 +156,8 @@ class Loop:
         self.summarize: Callable[[bool], int] | None = None
         """Updates the summary of `--auto`, given whether the loop is over; returns the steps until the next call."""
         self._summary_step = 0
-        self.check = StepCheck(self.steps, self.run, self.nodes, self.driver)
+        self.check = StepCheck(self.steps, self.run, self.nodes, self.driver, host.header)
+        self.unshared_time = UnsharedTime(host.header)
         self.step_was_of_pass = False
         """Whether the batches of the last step came from a pass that the nodes share."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
@@ -183,6 +186,8 @@ class Loop:
         """The run's progress in memory that DataLoader workers can read; None unless the script reads a stream."""
         self._first_batches: ChosenBatches | None = None
         """Digests the first batches of a script that chooses its batches itself, so that nodes can compare them."""
+        self._stray_batches: StrayBatches | None = None
+        """The same for an unchanged script with a loader, from its first step without a new batch of a pass."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
@@ -489,6 +494,10 @@ class Loop:
             self.check.after_step(batches)
         self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
         self._skips_step, self.step_was_of_pass = False, batches is not None
+        if self.steps.no_op:
+            self.unshared_time.no_op_step()
+        elif self.steps.detached:
+            self.unshared_time.outside_step()
         if self.steps.detached:
             self.driver.after_step()
             return 0
@@ -496,6 +505,8 @@ class Loop:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
             self._first_batches.after_step(schedule_lags=self.rates.counts_own_steps)
+        elif not batches or self._stray_batches is not None:
+            self._compare_stray_batches(has_new_batch=bool(batches))
         if not self.rank.index and (is_first or self.own_batch.counts_rows):
             self.own_batch.after_step(is_first=is_first)
         self.compare_batch()
@@ -549,6 +560,9 @@ class Loop:
         self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
         if self._first_batches is not None:
             self._first_batches.close()
+        if self._stray_batches is not None:
+            self._stray_batches.close()
+        self.unshared_time.node_finished()
         self.own_batch.close()
         self.place.close()
         self.memory.close(finished=finished)
@@ -709,6 +723,14 @@ class Loop:
                 "much longer than --samples or --epochs say: write loader = node.loader(loader), or pass "
                 "join(..., batch_size=...)"
             )
+
+    def _compare_stray_batches(self, *, has_new_batch: bool) -> None:
+        """Raise `ConfigError` if an unchanged script trains outside its passes, on the batches of another node."""
+        if self._stray_batches is None and is_unchanged() and not self.rank.index:
+            by_framework = self.driver.by_framework
+            self._stray_batches = StrayBatches(self.training.model, self.host.header, by_framework=by_framework)
+        if self._stray_batches is not None and not self.steps.no_op:
+            self._stray_batches.after_step(has_new_batch=has_new_batch)
 
     def _watch_backward(self) -> None:
         """Register the hooks by which backward passes are counted.

@@ -71,6 +71,8 @@ class Advice:
         """The values of `--counter` that have not been checked."""
         self._outer: _OuterLoop | None = None
         """None without a library's loop over epochs, and once it is decided whether to ask for `--epochs`."""
+        self._may_have_fixed_epochs = False
+        """Whether a library takes the batches by `next`, and has yet to be checked for the length of its epochs."""
         self._said: set[str] = set()
 
     def begin(self, stack: Stack, depth: int | None) -> None:
@@ -82,6 +84,7 @@ class Advice:
         if is_installed(running.scope.file) and running.module != "__main__":
             has_stages = loop is not stack.loops[0] or trains_again(stack.frames)
             self._outer = _OuterLoop(running.module, rounds_of(loop.node, running), has_stages, time.monotonic())
+            self._may_have_fixed_epochs = depth is None
 
     def read(self, stack: Stack, in_step: list[Site], following: list[Site], uses: Uses) -> None:
         """Note what the running functions do with the counters. in_step: all sites that grow with the optimizer."""
@@ -133,7 +136,13 @@ class Advice:
         """Warn once if several nodes train, but the script's loop ends by a count that does not follow the run."""
         counters = [name for name, values in self._in_library.items() if _grows_evenly(values)]
         self._may_be_early, self.knows_counter = may_be_early, bool(may_be_early or self._following or counters)
-        if self._outer is not None and time.monotonic() > self._outer.began_at + TARGET_WAIT_S:
+        # In MONAI's engine, for one. The user must hear that before any advice, as no option would help.
+        if self._may_have_fixed_epochs and not may_be_early:
+            self._may_have_fixed_epochs = False
+            if not self._following:
+                self._is_checked |= self._loop.check.check_fixed_epochs()
+        is_due = self._outer is not None and time.monotonic() > self._outer.began_at + TARGET_WAIT_S
+        if is_due and not self._may_have_fixed_epochs:
             self.ask_for_epochs()
         if self._named and self._loop.steps.made >= NAMED_STEPS:
             self._check_named()
@@ -151,12 +160,14 @@ class Advice:
             return
         self._is_checked = True
         if counters:
+            self._loop.check.note_all_steps()
             warn(
                 f"the training loop in {counters[0].partition(':')[0]} ends by its own count of steps, so each node "
                 "makes all steps, and no time is saved",
                 options=("--counter", counters[0]),
             )
         elif not self._loop.passes.sizes and not auto_options().batches:
+            self._loop.check.note_all_steps()
             warn(
                 "the script has neither a DataLoader nor a counter of steps that ends its loop, so each node runs the "
                 "whole loop, and no time is saved. Write the loop as `for step in range(N):`, or name the variable "
@@ -170,7 +181,7 @@ class Advice:
             return
         self._outer = None
         has_target = loop.run().target or loop.host.target_steps or loop.driver.inferred_target
-        if has_target or loop.passes.shape is None or loop.passes.shape.endless:
+        if has_target or loop.check.has_fixed_epochs or loop.passes.shape is None or loop.passes.shape.endless:
             return
         needed = "the epochs of all stages together" if outer.has_stages else "the script's number of epochs"
         warn(

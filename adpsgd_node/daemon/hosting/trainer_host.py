@@ -480,7 +480,9 @@ class TrainerHost:
         node.refresh()
         node.run_store.step_made(loop_time)
         node.session.samples.follow()
-        node.run_store.warn_without_target(loop_time, node.training.progress()[0])
+        # A target would not shorten a loop that makes all its steps on each node, and the script has said what would.
+        if node.training.model_buffer is None or not node.training.model_buffer.header.makes_all_steps:
+            node.run_store.warn_without_target(loop_time, node.training.progress()[0])
         # NONE: the script has detached from its node but still runs, or it copies the model before its first step
         resting = node.trainer_state is TrainerState.NONE
         if node.phase is Phase.TRAINING and node.session.algorithm.averages and resting != node.session.gossip.resting:

@@ -27,7 +27,10 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
     """
     path = written_path(node.config.folder / MODEL_FILE) or node.config.folder / MODEL_FILE
     model = f"the model is in {path}"
-    if (totals := progress.totals()).extra:
+    model_buffer = node.training.model_buffer
+    # Where each node makes all steps, the run's progress is not what one machine would have trained.
+    is_comparable = model_buffer is None or not model_buffer.header.makes_all_steps
+    if (totals := progress.totals()).extra and is_comparable:
         more = totals.extra / max(1, totals.weighted)
         included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
         trained = f"the nodes have trained {totals.samples} {node.run_store.progress().counted}{included}"

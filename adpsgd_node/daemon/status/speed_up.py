@@ -5,6 +5,9 @@
 weight is what a sample counts toward the run's end, and m the number of machines in units of the fastest one
 (`core/gain`). cost is the part of its speed that the script loses to its node (`node_cost.py`). Nodes do not tell
 each other their costs, so each takes its own for that of the fastest machine.
+
+That holds only while the script's steps advance the run, and only if its loop gets shorter by the steps of other nodes.
+All its other time counts without a gain: steps that change nothing, the final averaging, and training outside the run.
 """
 
 from __future__ import annotations
@@ -61,6 +64,9 @@ class SpeedUp:
         """Time in which this node's script has trained, and in which the nodes have then agreed on the final model."""
         self._alone_s = 0.0
         """Time that the script alone would have needed for the run's progress in `_training_s`."""
+        self._no_op_s = 0.0
+        """The part of the header's `no_op_s` that lies within `_training_s`."""
+        self._seen_no_op_s = 0.0
         self._had_company = False
         self._slower, self._low = _Lasting(SLOWER_FOR_S), _Lasting(LOW_FOR_S)
         self._reported_slower = self._reported_low = self._reported_saturated = False
@@ -81,31 +87,53 @@ class SpeedUp:
             return whole_run
         model_buffer, divisor = self._node.training.model_buffer, self._node.session.gain_meter.controller.divisor
         optimizer = model_buffer.header.optimizer_time if model_buffer else 0.0  # divided steps need it more often
-        return self._in_steps * (1 - self.meter.cost.total) * (1 + optimizer) / (1 + divisor * optimizer)
+        in_steps = 1.0 if self._makes_all_steps else self._in_steps
+        return in_steps * (1 - self.meter.cost.total) * (1 + optimizer) / (1 + divisor * optimizer)
 
     @property
     def whole_run(self) -> float:
-        """The speed-up from this node's first step to the final model; NaN if it has never trained beside another."""
+        """The speed-up from the script's first step to its last; NaN if it has never trained beside another node."""
         if not self._had_company or not self._training_s or self._node.run.state.adascale is not Mode.ON:
             return math.nan
-        return self._alone_s / (self._training_s + self._finishing_s)
+        # The script may have shown only at its end that no node has saved it a step.
+        alone_s = min(self._alone_s, self._training_s) if self._makes_all_steps else self._alone_s
+        no_op_s, outside_s = self._unshared_s
+        return (alone_s + outside_s) / (self._training_s + self._finishing_s + no_op_s + outside_s)
+
+    @property
+    def _unshared_s(self) -> tuple[float, float]:
+        """The time of the no-op steps before and after `_training_s`, and that of the training outside the run."""
+        if (model_buffer := self._node.training.model_buffer) is None:
+            return 0.0, 0.0
+        return max(0.0, model_buffer.header.no_op_s - self._no_op_s), model_buffer.header.outside_s
+
+    @property
+    def _makes_all_steps(self) -> bool:
+        model_buffer = self._node.training.model_buffer
+        return model_buffer is not None and bool(model_buffer.header.makes_all_steps)
 
     def update(self, now: float) -> None:
         """Measure the node's cost, add the time since the last call to the whole run, and warn if need be."""
         node, model_buffer = self._node, self._node.training.model_buffer
         span_s, self._updated_at = 0.0 if self._updated_at is None else now - self._updated_at, now
         step = node.training.progress()[0]
-        if model_buffer is None or not step or node.run.state.adascale is not Mode.ON:
+        if model_buffer is None:
             return
         header = model_buffer.header
+        no_op_s, self._seen_no_op_s = max(0.0, header.no_op_s - self._seen_no_op_s), header.no_op_s
+        if not step or node.run.state.adascale is not Mode.ON:
+            return
         trains = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
         self.meter.update(now, node.link.pid if trains and node.link else 0, header.hooks_s + header.bookkeeping_s)
-        if node.phase in {Phase.SETTLING, Phase.AGREED}:
+        # A script may wait in `finish` while its node still trains with the others, or answers them.
+        if node.phase in {Phase.SETTLING, Phase.AGREED} or node.trainer_state is TrainerState.SETTLING:
             self._finishing_s += span_s
         elif trains:
             self._training_s += span_s
             # Work between steps, such as validation, is not shared: it takes each node as long as one machine.
-            self._alone_s += span_s * (1.0 if header.busy and step == self._step else self.present)
+            speed_up = 1.0 if header.busy and step == self._step else self.present
+            self._alone_s += max(0.0, span_s - no_op_s) * speed_up
+            self._no_op_s += no_op_s
             self._step = step
             self._watch(now, step)
             self._watch_saturation(now, step, 1 if header.keeps_whole else header.accumulation)
@@ -117,6 +145,10 @@ class SpeedUp:
         fact = f"The run was about {speed_up:.1f} times as fast as the script alone on one machine"
         if speed_up >= SLOWER or self._reported_slower:
             return f"{fact}."
+        if self._makes_all_steps:
+            return f"{fact}. Each node has made all steps of the script."
+        if (no_op_s := self._no_op_s + self._unshared_s[0]) > max(self._finishing_s, (1 - SLOWER) * self._training_s):
+            return f"{fact}. Steps that changed nothing took {duration(no_op_s)}."
         if self._alone_s / self._training_s >= SLOWER:
             return (
                 f"{fact}. Agreeing on the final model took {duration(self._finishing_s)}, which training did not save."
@@ -135,6 +167,8 @@ class SpeedUp:
         has_company = gain.nodes > 1 or gain.machines > 1
         if has_company:
             self._had_company, self._latest_cause = True, self._cause()
+        if self._makes_all_steps:  # the script has said so, with the remedy
+            return
         counts = has_company and (
             gain.nodes == 1 or meter.controller.has_compared
         )  # before that, the gain says nothing
@@ -162,7 +196,8 @@ class SpeedUp:
         """Find out whether a further machine would add little, and log that once."""
         nodes, meter = self._node.gain().nodes, self._node.session.gain_meter
         little = (
-            nodes >= LITTLE_FROM_NODES
+            not self._makes_all_steps
+            and nodes >= LITTLE_FROM_NODES
             and meter.controller.has_compared
             and meter.controller.next_machine(accumulation) < LITTLE
         )

@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from adpsgd_node.core.loop.passes import Batch, Pass, Run
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_epoch
 from adpsgd_node.source.loops import Limit, limits_of_steps
 from adpsgd_node.trainer.data.order import length_of
@@ -50,7 +51,9 @@ The limit is the larger of `OVERSHOOT`, a fraction of an epoch, and `OVERSHOOT_B
 class StepCheck:
     """Checks the steps and passes of one script's loop."""
 
-    def __init__(self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int], driver: LoopDriver) -> None:
+    def __init__(
+        self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int], driver: LoopDriver, header: Header
+    ) -> None:
         """Check the loop whose steps `steps` counts.
 
         run: returns how far the run is.
@@ -62,6 +65,10 @@ class StepCheck:
         self.reader = 0
         """The thread that has taken a batch from the loader since the last step; 0 if none has."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
+        self.has_fixed_epochs = False
+        """Whether the user knows that the script's epochs have a fixed length. No option helps, so none is advised."""
+        self._header = header
+        self._header.makes_all_steps = 0  # an earlier script may have set it
         self._other_data: int | None = None
         """Samples in other data over which a pass has begun since the last step on the training data; else None."""
         self._stray_steps = self._behind = 0
@@ -81,6 +88,25 @@ class StepCheck:
         if (topic := ScriptWarning(message, tuple(options)).topic) not in self._topics:
             self._topics.add(topic)
             warn(reworded(message), options=options)
+
+    def note_all_steps(self) -> None:
+        """Note that the script's loop does not get shorter by the steps of other nodes, so no speed-up is claimed."""
+        self._header.makes_all_steps = 1
+
+    def check_fixed_epochs(self) -> bool:
+        """Warn if the running loops take `len(loader)` batches as an epoch, and return whether they do."""
+        this, driver = self._passes.current, self.driver
+        if self.has_fixed_epochs or this is None or driver.has_counter or driver.ends_range_with_pass:
+            return self.has_fixed_epochs
+        if this.shape is not None and (found := epoch_by_length(_length_of(this))):
+            self.has_fixed_epochs = True
+            self.note_all_steps()
+            self.warn(
+                f"the script takes len(loader) batches as an epoch ({found}), however many of them other nodes train. "
+                "So each node makes all steps, and no time is saved, with any option. To share the steps, train in a "
+                "loop with `for batch in loader:`, or with a Trainer of Lightning or Transformers"
+            )
+        return self.has_fixed_epochs
 
     def other_pass(self, samples: int) -> None:
         """Note that the script begins a pass, with gradients enabled, over data that the run does not share."""
@@ -137,6 +163,8 @@ class StepCheck:
         if self._stray_steps >= STRAY_STEPS and beyond:
             self._warn_of_steps_after_end(run, "train this node alone")
         elif self._stray_steps >= STRAY_STEPS:
+            if not self.driver.has_counter:
+                self.note_all_steps()
             self.warn(
                 "the script trains on batches that are from no pass over its training loader, or that were read under "
                 "torch.no_grad(), so they are neither divided among the nodes nor counted: write "
@@ -154,15 +182,8 @@ class StepCheck:
         if this.no_op or this.taken >= shape.length or self._nodes() < 2:
             return
         self._has_read_epoch = True
-        length = EpochLength(data=this.form.data, numbers=(shape.length, length_of(this.form.data) or shape.size))
         short = f"this node's pass had {this.taken} batches, not len(loader) = {shape.length}, as the nodes share it"
-        if not (self.driver.has_counter or self.driver.ends_range_with_pass) and (found := epoch_by_length(length)):
-            self.warn(
-                f"the script takes len(loader) batches as an epoch ({found}), but {short}, so "
-                "the run ends before the script's last epochs. Write `for batch in loader:`, or with ignite "
-                "`engine.run(loader, max_epochs=1)` for each epoch"
-            )
-        elif found := mean_over_epoch(length):
+        if not self.check_fixed_epochs() and (found := mean_over_epoch(_length_of(this))):
             self.warn(
                 f"a mean over an epoch is too small ({found}): {short}. Divide by the batches "
                 "or samples that the loop has counted"
@@ -194,7 +215,9 @@ class StepCheck:
         elif (
             not (this.exhausted or run.target or self.driver.asks_to_stop or self.driver.knows_counter())
             and self._nodes() > 1
+            and not self.has_fixed_epochs
         ):
+            self.note_all_steps()
             self.warn(
                 "the script has left its loop in the middle of an epoch. If it ends after N steps by its own count, "
                 "each node has made up to N steps: give all nodes --steps N, so that they make N steps together"
@@ -244,6 +267,7 @@ class StepCheck:
             return  # the limit is that of one epoch, which `pass_ended` checks
         # Without a target, a limit of whole epochs is usually the end of a loop over as many epochs.
         if samples < 0.95 * run.target if run.target else this.shape is None or samples % this.shape.size:
+            self.note_all_steps()
             self.warn(
                 f"the script ends after {limit.number} steps by its own count ({limit.place}). Each "
                 "node counts only its own steps, so the nodes train longer than one machine",
@@ -251,7 +275,9 @@ class StepCheck:
             )
 
     def _warn_of_steps_after_end(self, run: Run, effect: str) -> None:
-        if is_unchanged():
+        if self.has_fixed_epochs:
+            advice = "start the nodes without a target"
+        elif is_unchanged():
             advice = "start the nodes with as many --epochs or --steps as the script makes"
         else:
             advice = "raise --epochs, write `for step in node.steps(N)`, or leave the loop at node.should_stop"
@@ -259,3 +285,8 @@ class StepCheck:
             f"the run has reached its target of {run.target} samples, but the script makes further steps, which "
             f"{effect}: {advice}"
         )
+
+
+def _length_of(this: Pass) -> EpochLength:
+    assert this.shape is not None, "a stream has no length"
+    return EpochLength(data=this.form.data, numbers=(this.shape.length, length_of(this.form.data) or this.shape.size))

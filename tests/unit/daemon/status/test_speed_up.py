@@ -28,6 +28,7 @@ class Training:
         self.header = SimpleNamespace(
             optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="", keeps_whole=0, accumulation=0
         )
+        self.header.no_op_s = self.header.outside_s = self.header.makes_all_steps = 0
         self.header.own_step_size = SimpleNamespace(batch=32, rows=0)
         controller = SimpleNamespace(
             divisor=1.0,
@@ -111,6 +112,41 @@ def test_the_whole_run_includes_validation_and_the_final_averaging() -> None:
     assert training.speed_up.whole_run == pytest.approx((70 * 1.8 + 20) / 100)
     assert training.speed_up.present == training.speed_up.whole_run, "a node that stays shows that to Prometheus"
     assert training.speed_up.summary() == "The run was about 1.5 times as fast as the script alone on one machine."
+
+
+def test_steps_that_change_nothing_and_a_wait_in_finish_count_only_as_time() -> None:
+    training = Training(TWO, Cost())
+    training.go_on(50)
+    for _ in range(10):
+        training.header.no_op_s += 1
+        training.go_on(1, steps_per_s=0)
+    training.node.trainer_state = TrainerState.SETTLING
+    training.go_on(15, steps_per_s=0)
+    training.node.trainer_state = TrainerState.FINISHED
+    training.finish(0)
+    training.header.no_op_s += 25
+    assert training.speed_up.whole_run == pytest.approx(50 * 1.8 / 100)
+    assert "Steps that changed nothing took 35 s" in training.speed_up.summary()
+
+
+def test_later_folds_take_as_long_as_on_one_machine() -> None:
+    training = Training(TWO, Cost())
+    training.go_on(50)
+    training.finish(0)
+    training.header.outside_s = 150
+    assert training.speed_up.whole_run == pytest.approx((50 * 1.8 + 150) / 200)
+
+
+@pytest.mark.parametrize("known_at_s", [0, 100])
+def test_a_script_that_makes_all_steps_on_each_node_has_no_speed_up(known_at_s: int) -> None:
+    training = Training(TWO, Cost())
+    training.go_on(known_at_s)
+    training.header.makes_all_steps = 1
+    training.go_on(100 - known_at_s)
+    assert training.speed_up.present == 1
+    training.finish(25)
+    assert training.speed_up.whole_run == pytest.approx(0.8)
+    assert "Each node has made all steps" in training.speed_up.summary()
 
 
 @pytest.mark.parametrize(

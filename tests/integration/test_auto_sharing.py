@@ -1,0 +1,93 @@
+"""Under `--auto`, nodes do not go on with the same batches, and claim no speed-up for a loop that they cannot share."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from support.node_process import NodeProcess, Nodes
+
+pytestmark = pytest.mark.slow
+
+START = """
+import glob, os, random, sys, time, torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+torch.set_num_threads(1)
+rows = torch.randn(320, 8, generator=torch.Generator().manual_seed(0))
+loader, model = DataLoader(TensorDataset(rows), 16, shuffle=True), nn.Linear(8, 1)
+optimizer, steps = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5), []
+
+def step(batch):
+    optimizer.zero_grad()
+    model(batch[0]).square().mean().backward()
+    optimizer.step()
+    steps.append(None)
+    time.sleep(0.02)
+    if len(steps) == 1:
+        os.close(os.open(f"{GATE}-{os.getpid()}", os.O_CREAT))
+        while len(glob.glob(f"{GATE}-*")) < 2: time.sleep(0.02)
+"""
+
+
+async def two_nodes(nodes: Nodes, code: str) -> list[NodeProcess]:
+    """Start two nodes whose scripts wait for each other after their first step."""
+    (script := nodes.folder / "train.py").write_text(f"GATE = {str(nodes.folder / 'ready')!r}" + START + code)
+    a = nodes.start("a", "--auto", "--max-restarts=0", script=[str(script)])
+    seeds = [(await a.up()).self_member.address]
+    return [a, nodes.start("b", "--auto", "--max-restarts=0", script=[str(script)], seeds=seeds)]
+
+
+SLICES = "for epoch in range(10**6):\n    for at in range(0, 320, 16):\n        step([rows[at : at + 16]])\n"
+SAME = {
+    "a list": "batches = list(loader)\nfor epoch in range(10**6):\n    for batch in batches: step(batch)",
+    "slices after a look": "shape = next(iter(loader))[0].shape\n" + SLICES,
+    "slices beside an open pass": "look = next(rest := iter(loader))\n" + SLICES,
+    "slices after an epoch": "for batch in loader: step(batch)\n" + SLICES,
+}
+
+
+@pytest.mark.parametrize("code", SAME.values(), ids=SAME)
+async def test_nodes_that_step_outside_their_passes_on_the_same_batches_stop(nodes: Nodes, code: str) -> None:
+    group = await two_nodes(nodes, code)
+    await group[0].until(lambda: any("train on the same batches" in node.text() for node in group), "a refusal")
+    stopped = next(node for node in group if "train on the same batches" in node.text())
+    assert await stopped.ended() != 0
+    assert "`for batch in loader:` in each epoch" in stopped.text()
+    assert "training is finished" not in stopped.text()
+
+
+async def test_nodes_that_step_outside_their_passes_on_other_batches_only_warn(nodes: Nodes) -> None:
+    code = "for batch in loader: step(batch)\nfor batch in [[torch.randn(16, 8)] for _ in range(100)]: step(batch)"
+    for node in await two_nodes(nodes, code):
+        assert await node.ended() == 0, node.text()
+        assert any("from no pass" in warning for warning in node.script_warnings()), node.text()
+
+
+ENGINE = """
+def run(loader, epochs, work):
+    state, rest = type("State", (), {"epoch": 0, "epoch_length": len(loader)})(), iter(loader)
+    while state.epoch < epochs:
+        state.epoch, done = state.epoch + 1, 0
+        while True:
+            if (batch := next(rest, None)) is None:
+                rest = iter(loader)
+                continue
+            work(batch)
+            if (done := done + 1) == state.epoch_length:
+                break
+"""
+
+
+async def test_an_engine_with_epochs_of_a_fixed_length_gets_one_message_and_no_speed_up(nodes: Nodes) -> None:
+    (library := nodes.folder / "site-packages").mkdir()
+    (library / "engine.py").write_text(ENGINE)
+    code = f"sys.path.append({str(library)!r})\nimport engine\nengine.run(loader, 6, step)"
+    for node in await two_nodes(nodes, code):
+        assert await node.ended() == 0, node.text()
+        (warning,) = node.script_warnings()
+        assert "each node makes all steps, and no time is saved" in warning
+        assert "--epochs" not in node.text()
+        assert "more than one machine" not in node.text()
+        assert all(float(claim) <= 1 for claim in re.findall(r"run was about (\S+) times", node.text()))
