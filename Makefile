@@ -89,7 +89,7 @@ rehearsal: $(STAMP)
 
 # Install released public programs, train each with a tiny model alone and on two nodes, and write their rows into
 # docs/reference/public-scripts.md. ONLY=a,b: of ultralytics, mmengine-epochs, mmengine-iterations, litgpt, trl,
-# llamafactory, torchtune and axolotl.
+# llamafactory, torchtune, axolotl and ms-swift.
 # ENVIRONMENTS=FOLDER keeps the installations for later runs, by default /var/tmp/adpsgd-node-programs-UID.
 # UV_TORCH_BACKEND=cpu takes PyTorch's builds for the CPU, which are gigabytes smaller. OpenCV needs Debian's libgl1.
 programs:

@@ -23,6 +23,7 @@ class Program:
     loss: str
     """Pattern whose last match in the output is the held-out loss."""
     last_file: str
+    """The file with the final model. A `*` stands for the node's own count of steps."""
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
     accumulates: bool = False
@@ -133,6 +134,20 @@ PROGRAMS = (
         command="python -m axolotl.cli.train axolotl.yaml",
         loss=TRAINER_LOSS,
         last_file="out/adapter_model.safetensors",
+        accumulates=True,
+    ),
+    Program(
+        name="ms-swift",
+        project="ms-swift",
+        script="`-m swift.cli.sft`, with LoRA",
+        packages=("ms-swift==4.6.0", *TORCH),
+        prepare="python make_text.py sentences",
+        command=f"""python -m swift.cli.sft --model base --model_type llama --template default --tuner_type lora
+            --dataset data/train.jsonl --val_dataset data/test.jsonl --columns '{{"completion": "response"}}'
+            --torch_dtype float32 --fp16 false --gradient_checkpointing false --dataloader_num_workers 0
+            --add_version false --check_model false {TRAINER}""",
+        loss=TRAINER_LOSS,
+        last_file="out/checkpoint-*/adapter_model.safetensors",
         accumulates=True,
     ),
 )

@@ -85,7 +85,7 @@ class Training:
             node.wait_for_end(0)
             if "training is finished" not in node.log():
                 raise node.failure("has not finished the training")
-        own_a, own_b = (str(node.home / self._program.last_file) for node in nodes)
+        own_a, own_b = (str(_newest(node.home, self._program.last_file)) for node in nodes)
         run_a, run_b = (str(node.home / f"runs/default/{node.home.name[-1]}/model.safetensors") for node in nodes)
         printed = nodes[0].type("python", "distance.py", own_a, run_a, own_b, run_b, run_a, run_b)
         *distances, disagreement = map(float, printed.splitlines()[-1].split())
@@ -115,6 +115,13 @@ class Training:
             steps=[Step(position(event), event["rates"]) for event in events],
             loss=float(losses[-1]),
         )
+
+
+def _newest(home: Path, pattern: str) -> Path:
+    """Return the file that a machine has written last, of those that match. Raises `Failure` if there is none."""
+    if not (files := list(home.glob(pattern))):
+        raise Failure(f"{home} has no file {pattern}")
+    return max(files, key=lambda file: file.stat().st_mtime_ns)
 
 
 def _batches(machine: InstalledNode) -> int:
