@@ -729,8 +729,8 @@ class Loop:
         if self._stray_batches is None and is_unchanged() and not self.rank.index:
             by_framework = self.driver.by_framework
             self._stray_batches = StrayBatches(self.training.model, self.host.header, by_framework=by_framework)
-        if self._stray_batches is not None and not self.steps.no_op:
-            self._stray_batches.after_step(has_new_batch=has_new_batch)
+        if self._stray_batches is not None:
+            self._stray_batches.after_step(has_new_batch=has_new_batch, no_op=self.steps.no_op)
 
     def _watch_backward(self) -> None:
         """Register the hooks by which backward passes are counted.

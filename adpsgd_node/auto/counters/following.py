@@ -171,7 +171,9 @@ class CounterDriver(EpochDriver):
 
     def _await_main(self) -> None:
         """Count a step without a main counter. A late node makes no-op steps as long as one may still turn up."""
-        if self._unproven < PROBATION and not self.loop.steps.skipping(self.loop.run()):
+        # A script may only look at its loader, and then slice its data by hand. No pass would ever end its wait.
+        is_in_skipped_pass = self.loop.step_was_of_pass and self.loop.steps.skipping(self.loop.run())
+        if self._unproven < PROBATION and not is_in_skipped_pass:
             self._unproven += 1
         if self._waits_for_main(expected=self._expects_main):
             self.loop.skip_step(catching_up=True)

@@ -26,8 +26,11 @@ class StrayBatches:
         self._inputs: StepInputs | None = None
         self._comparisons = self._in_series = 0
 
-    def after_step(self, *, has_new_batch: bool) -> None:
-        """Count a step. Raises `ConfigError` if the daemon has found a node with the same batches."""
+    def after_step(self, *, has_new_batch: bool, no_op: bool) -> None:
+        """Count a step. Raises `ConfigError` if the daemon has found a node with the same batches.
+
+        A late node begins with no-op steps. They count toward a series, so that all nodes compare the same steps.
+        """
         if has_new_batch:
             self._in_series = 0
             self.close()
@@ -37,7 +40,7 @@ class StrayBatches:
             raise ConfigError(_why_stopped(peer, by_framework=self._by_framework))
         if self._inputs is not None:
             self._inputs.after_step()
-        elif self._in_series == IGNORED_STEPS and self._comparisons < MAX_COMPARISONS:
+        elif self._in_series == IGNORED_STEPS and self._comparisons < MAX_COMPARISONS and not no_op:
             self._comparisons += 1
             self._inputs = StepInputs(self._model, range(COMPARED_STEPS), self._report, thorough=True)
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from adpsgd_node.auto.summary import Subject, Summary
+from adpsgd_node.source.outer_loops import Repetition
+from adpsgd_node.trainer.node import loop_of
 from support.counted_script import counted_scripts
 
 pytestmark = pytest.mark.extended
@@ -71,6 +74,7 @@ def test_a_later_call_is_a_second_stage_only_if_it_can_reach_the_training(counte
 def test_stages_without_a_target_get_the_advice_to_give_all_their_epochs(counted, capsys, calls, target, lines) -> None:
     source = "def fit():\n    for epoch in range(3):\n        for batch in loader: train()\n" + "fit()\n" * calls
     counted.run(source, samples=10, others=0, target=target)
+    Summary(loop_of(counted._node), Subject("model", "loader", "train.py:1", Repetition())).update(True)
     assert capsys.readouterr().err.count("--epochs N, where N is the epochs of all stages") == lines
 
 
