@@ -117,7 +117,8 @@ class KeptFiles:
             self._writes[threading.get_ident()] += 1
             is_draft = self._repeats and self._is_draft(path)
             is_useless = path in self.protected and path not in self.journal.paths and _is_cut_off_file(path)
-            is_new = path not in self.journal.paths and (is_draft or is_useless or not os.path.lexists(path))
+            has_no_result = is_draft or is_useless or self._is_placeholder(path) or not os.path.lexists(path)
+            is_new = path not in self.journal.paths and has_no_result
             # A temporary file of native code must not come back once the script has renamed or removed it.
             is_consumed = not (writes or is_draft or self.knows_origin(path))
             is_rotated = self.allows_removal and change is Change.UNLINK and not (writes or path in self.journal.paths)
@@ -335,6 +336,11 @@ class KeptFiles:
         if change is Change.APPEND:
             return self._skips and path in self.earlier
         return path in self.protected and path not in self.created and os.path.lexists(path)
+
+    def _is_placeholder(self, path: str) -> bool:
+        """Return whether a replay changes a model that only the code before the loop has saved."""
+        is_from_before_loop = path in self.record.before_training and path not in self.earlier
+        return self._repeats and self.has_joined and is_from_before_loop and is_model(path)
 
     def _is_draft(self, path: str) -> bool:
         with contextlib.suppress(OSError):

@@ -348,6 +348,19 @@ def test_what_the_replay_has_created_is_gone_until_the_script_needs_it(start) ->
     assert "cache/first" in files.problems[0]
 
 
+@pytest.mark.parametrize(("is_best", "expected"), [(True, "replayed"), (False, "untrained")])
+def test_the_best_model_of_a_replay_can_take_the_place_of_an_untrained_one(start, is_best, expected) -> None:
+    start()
+    torch.save("trained", "first.pt")
+    files = start(skips=False)
+    torch.save("untrained", "second.pt")
+    skip(files)
+    torch.save("replayed", "second.pt")
+    assert files.created == {os.path.realpath("second.pt")}
+    as_node(files.release, keep=files.created if is_best else ())
+    assert (torch.load("first.pt"), torch.load("second.pt")) == ("trained", expected)
+
+
 def test_a_script_that_catches_up_can_remove_again_what_it_had_removed(start) -> None:
     files = restart(start, "epoch/file")
     as_node(shutil.rmtree, "epoch")
