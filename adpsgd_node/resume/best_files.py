@@ -111,6 +111,12 @@ class ReplayedBest:
             self._files |= {name: created for name, score in self._scores.items() if before.get(name) != score}
 
 
+def have_moved(earlier: Collection[str], present: Collection[str]) -> bool:
+    """Return whether the script saves one of the files of a score under the same name in another folder."""
+    names = {Path(path).name for path in earlier if path not in present}
+    return any(Path(path).name in names for path in present if path not in earlier)
+
+
 def changed_since(snapshot: Snapshot, written: list[str], at_start: Mapping[str, list[int]]) -> list[str]:
     """Return the files that were changed between a snapshot and this start.
 

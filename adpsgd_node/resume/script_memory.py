@@ -98,6 +98,8 @@ class MemoryHost:
     edits: int
     leads: bool
     """Whether this is rank 0. All ranks get the data of rank 0 back, as from a checkpoint of the script's own."""
+    saved_epochs: int
+    """The completed epochs of the checkpoint that the script has loaded; 0 if not known."""
     is_later_stage: bool
     """Whether the script has trained this model under an earlier node."""
     point: Callable[[], Point]
@@ -133,6 +135,8 @@ class ScriptMemory:
         self._is_urgent = False
         """Whether `URGENT_BUDGET` holds for the next snapshot."""
         self._last_step = _LastStep.NONE
+        self._first_epoch: int | None = None
+        """The epoch of the script's first step in this start."""
         self._is_outside = False
         """Whether the script has left its loop since its last step."""
         self._has_finished = False
@@ -249,6 +253,9 @@ class ScriptMemory:
         if not point.by_framework and (files is not None or skips):
             was_training = self._phase is Phase.TRAINING and self._last_step is not _LastStep.SKIPPED
             self._read_loop(point, again=trains and was_training)
+        if self._first_epoch is None:
+            self._first_epoch = point.epoch
+            self._keep_loaded_values(point)
         if files is not None and self.is_catching_up:
             self._restore_if_due(files, point, trains=trains, skips=skips)
         if files is None:  # nothing is stored, so there is nothing to catch up with
@@ -259,6 +266,22 @@ class ScriptMemory:
         if trains and self._phase is Phase.TRAINING:
             self.remember()
         self.is_watching = self.is_catching_up or skips
+
+    def _keep_loaded_values(self, point: Point) -> None:
+        """Let the script's own checkpoint take the place of an older snapshot, if the script begins before its epoch.
+
+        With `first = count // len(loader)`, the script replays epochs that the loaded history has already.
+        """
+        saved_epochs = self._host.saved_epochs
+        begins_too_early = point.has_resumed and 0 <= point.epoch < saved_epochs
+        is_newer = self._phase is Phase.REPEATING and 0 <= self._stored.epoch < saved_epochs
+        # In an epoch that the script has left, the node has replaced the loaded values.
+        if self._variables is None or self._has_left_epochs or not (begins_too_early and is_newer):
+            return
+        with self._reading_script():
+            values = {value.name: value for value in self._stored.values}
+            values |= {value.name: value for value in self._variables.capture() if not value.is_blank}
+            self._stored = replace(self._stored, epoch=saved_epochs, values=list(values.values()))
 
     def _read_loop(self, point: Point, *, again: bool) -> None:
         known = self._variables
@@ -424,7 +447,10 @@ class ScriptMemory:
 
         # What the script has restored from a checkpoint of its own may be newer than the snapshot.
         own = {value.name: value for value in variables.capture() if point.has_resumed and not value.is_blank}
-        prefers_own = point.has_resumed and (bool(why_no_best) or any(map(is_model, newer)))
+        # But if it has begun too early, as by `count // len(loader)`, its replay has changed these values since.
+        has_replayed = self._first_epoch is not None and self._first_epoch < point.epoch
+        own_is_newer = any(map(is_model, newer)) and not has_replayed
+        prefers_own = point.has_resumed and (bool(why_no_best) or own_is_newer)
         has_own_best = prefers_own and any(value.role == Role.SCORE.value for value in own.values())
         restores_best = self._host.agree(not why_no_best and not has_own_best)
 
@@ -468,9 +494,13 @@ class ScriptMemory:
         """
         best = best_files.paths_of(self._stored)
         # The replay's score stays, and needs its files, but not a checkpoint that the user had deleted.
-        keep = self._replayed_best.paths - files.earlier.difference(best)
+        replayed = self._replayed_best.paths
+        needed = [] if best_files.have_moved(best, replayed) else best
+        keep = replayed - files.earlier.difference(needed)
         # A script that has the score of its best model itself must be able to save a better one with its score.
         files.end_replay(keep=keep, protect=newer if matches_files else [*newer, *best])
+        # The next snapshot must stamp these logs, or each later restart would take them for those of its last epoch.
+        files.changed |= dict.fromkeys(path for path in newer if not is_model(path))
 
     def _why_no_best(self, files: KeptFiles, snapshot: Snapshot) -> str:
         """Return why the scores of a snapshot must not be restored; empty if they may be."""

@@ -40,6 +40,16 @@ HARD_RESTARTS = {
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
     "noise in a loop that counts its batches": Plan(noise="an object", spelling=("next",)),
+    "a plateau and a history after too early a resume": Plan(
+        nodes=2,
+        stops=(Stop("node killed", 4, "epoch ends"),),
+        resumes="always",
+        by_steps="by the number of rows",
+        schedule="plateau",
+        scores=(3, 5, 7, 2, 8, 6, 1, 4),
+        outputs=("history", "queued"),
+        options=("--replay-epochs", "--no-adascale"),
+    ),
     "changes by hand after too early a resume": Plan(
         nodes=2,
         stops=(Stop("stopped", 5, "step"),),

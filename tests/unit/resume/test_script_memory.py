@@ -212,6 +212,16 @@ def test_a_checkpoint_that_the_user_has_deleted_does_not_come_back(desk: Desk) -
     assert (files(), desk.warnings) == ({"1.pt": 1.5, "2.pt": 0.5, "3.pt": 1.5}, [])
 
 
+def test_nor_does_one_that_was_saved_along_with_the_best_model_of_a_dated_folder(desk: Desk) -> None:
+    source = "best, out = 99.0, f'start{progress()}'\nos.mkdir(out)\nfor at in range(4):\n    one_epoch()\n"
+    source += "    torch.save(at, f'{at}.pt')\n    if (loss := at + 0.1 * validate()) < best:\n        best = loss\n"
+    source += "        torch.save(loss, f'{out}/best.pt')\n"
+    desk.start(source, stop=35)
+    os.remove("0.pt")
+    desk.start(source, before=35)
+    assert {"0.pt", "start35/best.pt"} & files().keys() == {"start35/best.pt"}
+
+
 def test_a_new_file_stays_if_the_snapshot_does_not_show_which_epochs_are_replayed(desk: Desk) -> None:
     source = "for at in range(4):\n    one_epoch()\n    write(str(at), at)"
     desk.start(source, stop=15)
