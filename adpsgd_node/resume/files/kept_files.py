@@ -288,7 +288,7 @@ class KeptFiles:
     def put_models_back(self, paths: Iterable[str]) -> None:
         """Put back the saved models among these files, so that not all of them take their room twice."""
         models = {path for path in paths if self.journal.paths.get(path) is PathKind.FILE and is_model(path)}
-        self._undo(models - {opened.path for opened in self.open_files.named()})
+        self._undo(models - self._results - {opened.path for opened in self.open_files.named()})
 
     def end_replay(self, *, keep: Iterable[str] = (), protect: Iterable[str] = ()) -> None:
         """Undo all changes. keep: created files that stay. protect: the only files that are protected from here on."""

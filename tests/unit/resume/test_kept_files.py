@@ -356,6 +356,7 @@ def test_the_best_model_of_a_replay_can_take_the_place_of_an_untrained_one(start
     torch.save("untrained", "second.pt")
     skip(files)
     torch.save("replayed", "second.pt")
+    as_node(files.put_models_back, files.take_recent())
     assert files.created == {os.path.realpath("second.pt")}
     as_node(files.release, keep=files.created if is_best else ())
     assert (torch.load("first.pt"), torch.load("second.pt")) == ("trained", expected)
