@@ -148,6 +148,24 @@ def test_a_pass_that_the_script_cuts_short_is_divided_as_on_one_machine(counted,
     assert run(counted, epoch, others=others)[0] == 2 / 13
 
 
+def test_a_pass_that_ends_by_break_at_the_runs_last_step_is_scaled_too(counted: CountedScript) -> None:
+    source = """
+        done = 0
+        for epoch in range(3):
+            total = 0
+            for batch in loader:
+                train()
+                total += 1.0
+                done += 1
+                if done >= 90:
+                    break
+            note(total / len(loader))
+        """
+    counted.run(source, others=1, samples=30, counter=("done",), target=90)
+    assert counted.noted == pytest.approx([1] * 3)
+    assert counted.steps < 60
+
+
 def test_a_lone_node_divides_by_the_very_same_number(counted: CountedScript) -> None:
     epoch = summing("total = 0", "total += 0.1 * len(batch)", "note(total / len(loader)), note(total / 100)")
     total = sum([0.1 * BATCH] * 12 + [0.1 * 4])
