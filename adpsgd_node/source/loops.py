@@ -110,8 +110,16 @@ def loops_around_pass() -> list[Loop]:
         beginning = [each.statement for each in running[: running.index(frame) + 1]]
     else:
         return []
-    calls = {called_name(node) for node in walk(beginning) if isinstance(node, ast.Call)}
-    return [] if calls & {"next", "islice"} else [loop for loop, _ in around]
+    calls = [node for node in walk(beginning) if isinstance(node, ast.Call)]
+    return [] if any(map(_takes_part_of_pass, calls)) else [loop for loop, _ in around]
+
+
+def _takes_part_of_pass(call: ast.Call) -> bool:
+    """Return whether a call may leave a pass before its end. A resume by `islice(loader, done, None)` does not."""
+    match called_name(call), call.args:
+        case "islice", [_, _, ast.Constant(None)]:
+            return False
+    return called_name(call) in ("next", "islice")
 
 
 def _always_begins_pass(calls: Sequence[Running], loop: Loop) -> bool:

@@ -40,6 +40,12 @@ HARD_RESTARTS = {
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
     "noise in a loop that counts its batches": Plan(noise="an object", spelling=("next",)),
+    "a slice of the loader within a loop of one round": Plan(
+        stops=(Stop("node killed", 4, "pass ends"),),
+        resumes="always",
+        by_steps="with a slice of the loader",
+        outer_loop="one seed",
+    ),
     "a plateau and a history after too early a resume": Plan(
         nodes=2,
         stops=(Stop("node killed", 4, "epoch ends"),),
