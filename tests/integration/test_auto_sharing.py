@@ -87,6 +87,6 @@ async def test_an_engine_with_epochs_of_a_fixed_length_gets_one_message_and_no_s
         assert await node.ended() == 0, node.text()
         (warning,) = node.script_warnings()
         assert "each node makes all steps, and no time is saved" in warning
-        assert "--epochs" not in node.text()
+        assert "with --epochs" not in node.text()
         assert "more than one machine" not in node.text()
         assert all(float(claim) <= 1 for claim in re.findall(r"run was about (\S+) times", node.text()))

@@ -142,10 +142,11 @@ PROGRAMS = (
         script="`-m swift.cli.sft`, with LoRA",
         packages=("ms-swift==4.6.0", *TORCH),
         prepare="python make_text.py sentences",
+        # ms-swift chooses a best checkpoint by default, for which the nodes advise `load_best_model_at_end`.
         command=f"""python -m swift.cli.sft --model base --model_type llama --template default --tuner_type lora
             --dataset data/train.jsonl --val_dataset data/test.jsonl --columns '{{"completion": "response"}}'
             --torch_dtype float32 --fp16 false --gradient_checkpointing false --dataloader_num_workers 0
-            --add_version false --check_model false {TRAINER}""",
+            --add_version false --check_model false --save_strategy epoch --load_best_model_at_end true {TRAINER}""",
         loss=TRAINER_LOSS,
         last_file="out/checkpoint-*/adapter_model.safetensors",
         accumulates=True,

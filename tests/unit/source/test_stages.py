@@ -72,9 +72,14 @@ def test_a_later_call_is_a_second_stage_only_if_it_can_reach_the_training(counte
 
 @pytest.mark.parametrize(("calls", "target", "lines"), [(1, 0, 0), (2, 0, 1), (2, 60, 0)])
 def test_stages_without_a_target_get_the_advice_to_give_all_their_epochs(counted, capsys, calls, target, lines) -> None:
-    source = "def fit():\n    for epoch in range(3):\n        for batch in loader: train()\n" + "fit()\n" * calls
+    def summarize_first_epoch(steps: int) -> None:
+        if steps == 10:
+            Summary(loop_of(counted._node), Subject("model", "loader", "train.py:1", Repetition())).update(True)
+
+    counted.note = summarize_first_epoch
+    source = "def fit():\n    for epoch in range(3):\n        for batch in loader: train()\n"
+    source += "        note(script.header.step)\n" + "fit()\n" * calls
     counted.run(source, samples=10, others=0, target=target)
-    Summary(loop_of(counted._node), Subject("model", "loader", "train.py:1", Repetition())).update(True)
     assert capsys.readouterr().err.count("--epochs N, where N is the epochs of all stages") == lines
 
 

@@ -46,13 +46,13 @@ def test_what_follows_the_script_is_the_scripts(cli, daemon, typed, script, trai
 @pytest.mark.parametrize(
     ("arguments", "command"),
     [
-        (["train.py", "--epochs", "3"], "adpsgd-node up --epochs 3 train.py"),
-        (["train.py", "--epochs=3", "--lr", "0.1"], "adpsgd-node up --epochs=3 train.py --lr 0.1"),
+        (["train.py", "--epochs", "3"], "adpsgd-node up --epochs 3 train.py --epochs 3"),
+        (["train.py", "--epochs=3", "--lr", "0.1"], "adpsgd-node up --epochs=3 train.py --epochs=3 --lr 0.1"),
         (
             ["--name", "a", "train.py", "data dir", "--samples", "9", "--stay", "x"],
-            "adpsgd-node up --samples 9 --stay --name a train.py 'data dir' x",
+            "adpsgd-node up --samples 9 --stay --name a train.py 'data dir' --samples 9 --stay x",
         ),
-        (["-m", "train", "--config", "node.toml"], "adpsgd-node up --config node.toml -m train"),
+        (["-m", "train", "--config", "node.toml"], "adpsgd-node up --config node.toml -m train --config node.toml"),
     ],
 )
 def test_option_behind_a_script_that_does_not_know_it_is_pointed_out(cli, daemon, arguments, command) -> None:
