@@ -23,7 +23,7 @@ class Program:
     loss: str
     """Pattern whose last match in the output is the held-out loss."""
     last_file: str
-    """The file with the final model. A `*` stands for the node's own count of steps."""
+    """The file with the final model. A `*` stands for a name that differs between nodes."""
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
     accumulates: bool = False
@@ -148,7 +148,7 @@ PROGRAMS = (
             --torch_dtype float32 --fp16 false --gradient_checkpointing false --dataloader_num_workers 0
             --add_version false --check_model false --save_strategy epoch --load_best_model_at_end true {TRAINER}""",
         loss=TRAINER_LOSS,
-        last_file="out/checkpoint-*/adapter_model.safetensors",
+        last_file="runs/default/*/adapter_model.safetensors",  # the folder that it prints as `best_model_checkpoint`
         accumulates=True,
     ),
 )
