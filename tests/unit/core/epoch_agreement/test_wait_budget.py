@@ -1,0 +1,49 @@
+"""A script's waits stay within their limit, and a node either tries in each epoch or says that it cannot."""
+
+import pytest
+
+from adpsgd_node.core.epoch_agreement.budget import FREE_S, SHARE, WaitBudget
+
+
+def tries(budget, passes, pass_s, cost_s):
+    tried = []
+    for _ in range(passes):
+        budget.trained(pass_s)
+        tried.append(budget.allow(cost_s) is not None)
+        if tried[-1]:
+            budget.spent(cost_s, cost_s)
+    return tried
+
+
+@pytest.mark.parametrize("pass_s", [0.1, 10.0, 3600.0])
+def test_waits_that_all_reach_their_limit_stay_within_the_budget(pass_s):
+    budget, waited_s = WaitBudget(), 0.0
+    for passes in range(1, 100):
+        budget.trained(pass_s)
+        if allowance := budget.allow(0.001):
+            budget.spent(allowance.limit_s)
+            waited_s += allowance.limit_s
+        assert waited_s <= FREE_S + SHARE * pass_s * passes
+    assert waited_s > FREE_S / 2
+
+
+def test_one_wait_leaves_enough_for_the_next_round():
+    budget = WaitBudget()
+    budget.spent(budget.allow(0.1).patience_s)
+    assert all(tries(budget, 50, 3.0, 0.1))
+
+
+@pytest.mark.parametrize(("cost_s", "does_try"), [(0.4, True), (1.0, False)])
+def test_a_node_tries_in_all_epochs_or_in_none(cost_s, does_try):
+    assert tries(WaitBudget(), 200, 10.0, cost_s) == [does_try] * 200
+
+
+def test_a_short_run_may_use_its_free_seconds():
+    assert WaitBudget().allow(1.0, rounds_left=3)
+    assert not WaitBudget().allow(1.0, rounds_left=30)
+
+
+def test_a_node_tries_again_once_its_link_is_fast():
+    budget = WaitBudget()
+    assert not any(tries(budget, 5, 10.0, 2.0))
+    assert all(tries(budget, 5, 10.0, 0.1))
