@@ -22,6 +22,10 @@ class AgreedWeights:
         chosen = [*trained[:1], *trained[len(trained) // 2 :][:1], *trained[-1:]]
         self._samples = {f".{name}": (weight.shape, _sample(weight)) for name, weight in chosen if _is_plain(weight)}
 
+    def are_in(self, content: object) -> bool:
+        """Return whether a model or a checkpoint is not known to have other values, although these can be compared."""
+        return bool(self._samples) and not self.differ_from(content)
+
     def differ_from(self, content: object) -> bool:
         """Return whether a model or a checkpoint has one of these parameters, but only with other values."""
         tensors = list(_named_tensors(content))

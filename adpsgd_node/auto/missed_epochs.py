@@ -10,12 +10,13 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.core.run.epoch_spans import EpochSpan, best_witness
-from adpsgd_node.resume.snapshot import read_snapshot
+from adpsgd_node.resume import best_files
+from adpsgd_node.resume.snapshot import Snapshot, read_snapshot
 from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import read_text
 from adpsgd_node.trainer.loop import Loop
@@ -76,13 +77,21 @@ class MissedEpochs:
 
         has_saved: whether the script has saved any model in this start.
         """
-        try:
-            snapshot = read_snapshot(self._folder) if self._folder else None
-        except (OSError, ValueError):  # `ScriptMemory` warns of that file
-            return False
+        snapshot = self._snapshot()
         if snapshot is None or not any(value.is_of_best for value in snapshot.values):
             return False
         return has_saved or any(snapshot.best_files.values()) or any(value.is_model for value in snapshot.values)
+
+    def best_paths(self) -> Collection[str]:
+        """Return the files that the script writes with its best score."""
+        snapshot = self._snapshot()
+        return () if snapshot is None else best_files.paths_of(snapshot)
+
+    def _snapshot(self) -> Snapshot | None:
+        try:
+            return read_snapshot(self._folder) if self._folder else None
+        except (OSError, ValueError):  # `ScriptMemory` warns of that file
+            return None
 
     def warning(self, spans: Sequence[EpochSpan], own_name: str) -> str:
         """Return the warning for a script with a best model. spans: the epochs that nodes have announced."""

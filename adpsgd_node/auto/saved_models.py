@@ -1,7 +1,7 @@
-"""Warn if the last model that an unchanged script has saved is not the run's model.
+"""Say whether the last model that an unchanged script has saved is one that the other nodes have, too.
 
-The nodes agree on their model when `--auto` sees that the training ends. Whether that was early enough shows only in
-the outcome: in the order of the agreement and the script's last save.
+The nodes agree on a model after each epoch, and when `--auto` sees that the training ends. Whether that was in time for
+a file shows only in the outcome: in the order of the agreement and the script's save.
 
 A call of `torch.save` or of safetensors saves a model if it writes a tensor that has the shape of one of the model's
 weights. The content of other pickles and archives is not known, so these count only if the script has no such call.
@@ -14,6 +14,8 @@ This module is imported while torch is, so it must not import the trainer before
 from __future__ import annotations
 
 import contextlib
+import functools
+import operator
 import os
 from collections import deque
 from dataclasses import dataclass
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from torch import nn
 
     from adpsgd_node.auto.agreed_weights import AgreedWeights
+    from adpsgd_node.auto.epoch_models import EpochModels
     from adpsgd_node.auto.missed_epochs import MissedEpochs
     from adpsgd_node.trainer.node import Node
 
@@ -34,13 +37,15 @@ _ARCHIVES = (b"\x80", b"PK")
 """The first bytes of a pickle, and of a zip file such as numpy writes."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Save:
     path: str
     step: int | None
     """The node's step at that time; None if the nodes had agreed already."""
     differs: bool = False
     """Whether the nodes had agreed, but on other weights than these."""
+    key: int = 0
+    """Identifies the agreed model of an epoch that the file has; 0 if the file has none."""
 
 
 class SavedModels:
@@ -50,6 +55,7 @@ class SavedModels:
         self._node: Node | None = None
         self._model: nn.Module | None = None
         self._agreed: AgreedWeights | None = None
+        self._epochs: EpochModels | None = None
         self.missed: MissedEpochs | None = None
         """The epochs that the script has missed; None before it has joined, and on ranks other than 0."""
         self._loaded_early = False
@@ -67,13 +73,15 @@ class SavedModels:
         from torch.nn.parameter import is_lazy
 
         from adpsgd_node.auto.agreed_weights import AgreedWeights
+        from adpsgd_node.auto.epoch_models import EpochModels
         from adpsgd_node.resume.model_copy import weight_shapes
-        from adpsgd_node.trainer.node import when_agreed
+        from adpsgd_node.trainer.node import loop_of, when_agreed
 
         def agreed(has_loaded: bool) -> None:
             self._agreed, self._loaded_early = AgreedWeights(model), has_loaded
 
         when_agreed(node, agreed)
+        self._epochs, loop_of(node).agreement.saved = EpochModels(loop_of(node), model), self._digest
         self._node, self._model, self._pid = node, model, os.getpid()
         parameters = [one for one in model.parameters() if not is_lazy(one)]
         self._shapes = weight_shapes(model)
@@ -87,23 +95,32 @@ class SavedModels:
 
         if has_weight(content, self._shapes):
             save.differs = self._agreed is not None and self._agreed.differ_from(content)
+            if self._epochs is not None:
+                save.key = self._epochs.key_of(content) if save.differs else self._epochs.present_key(content)
             self._in_memory = None if save.path else save
             if save.path:
-                self._models.append(save)
+                _add(self._models, save)
 
     def opened(self, target: object) -> None:
         """Note that a file was opened for writing bytes."""
         if (save := self._now(target)) is None:
             return
-        is_model, self._in_memory = self._in_memory is not None and self._in_memory.step == save.step, None
+        buffered, self._in_memory = self._in_memory, None
+        if buffered is not None and buffered.step == save.step:
+            save.key, saves = buffered.key, self._models
+        else:
+            save.key, saves = self._epochs.present_key() if self._epochs else 0, self._others
         if save.path:
-            (self._models if is_model else self._others).append(save)
+            _add(saves, save)
 
     def renamed(self, source: object, target: object) -> None:
         """Note the new name of a file or a folder."""
         for save in (*self._models, *self._others):
             if (old := _path_of(source)) and (save.path == old or save.path.startswith(old + os.sep)):
                 save.path = _path_of(target) + save.path.removeprefix(old)
+        for saves in (self._models, self._others):  # the new name may be that of an earlier save
+            for save in list(saves):
+                _add(saves, save)
 
     def report(self, *, succeeded: bool = True) -> None:
         """Report a last model of the script that is not the run's. Call this when the script has ended."""
@@ -116,15 +133,17 @@ class SavedModels:
             self._warn_of_missed_epochs(node)
         if result.members < 2:
             return
-        saves = self._models or [save for save in self._others if self._may_be_model(save.path)]
-        last = next((save for save in reversed(saves) if os.path.exists(save.path)), None)
+        last = next(reversed(self._saves()), None)
         when, where = "was written before the nodes agreed", f"The run's model is in {result.path or node.output}"
+        if not result.best and self._keeps_best():
+            where = f"The run's last model, which may be worse than the best one, is in {result.path or node.output}"
+            self._report_best(where)
         if succeeded and (fact := self._other_weights(last)):  # after an error, the device may be lost
             inform(
                 f"{fact}. If these weights are of an earlier epoch, such as this node's own best, each machine has "
                 f"its own model. {where}"
             )
-        if last is None or last.step is None:
+        if last is None or last.step is None or last.key:
             return
         if not self._models:
             inform(f"{last.path} {when}, so a model in that file is this node's own model. {where}")
@@ -134,6 +153,35 @@ class SavedModels:
         tell = warn if is_meant_as_final else inform
         tell(f"the script's last saved model, {last.path}, {when}, so it is this node's own model. {where}")
 
+    def _saves(self) -> list[_Save]:
+        """Return the saves of models whose files still exist, the oldest first."""
+        saves = self._models or [save for save in self._others if self._may_be_model(save.path)]
+        return [save for save in saves if os.path.exists(save.path)]
+
+    def _keeps_best(self) -> bool:
+        return self.missed is not None and self.missed.script_keeps_best(has_saved=bool(self._saves()))
+
+    def _best_saves(self) -> list[_Save]:
+        """Return the saves that go with the script's best score; all saves if that is not known."""
+        saves, paths = self._saves(), self.missed.best_paths() if self.missed else ()
+        return [save for save in saves if save.path in paths] or saves
+
+    def _digest(self) -> int:
+        """Return a number that is the same on nodes whose best models are the same agreed ones."""
+        return functools.reduce(operator.xor, {save.key for save in self._best_saves()}, 0)
+
+    def _report_best(self, where: str) -> None:
+        """Say whether the other machines have the same best model. where: a sentence on the run's last model."""
+        from adpsgd_node.trainer.reporting.warning import inform
+
+        if self._epochs is None or not (saves := self._best_saves()):
+            return
+        best = f"the script's best model, {saves[-1].path}," if len(saves) == 1 else "the script's best model"
+        if other := self._epochs.saved_differently:
+            inform(f"{best} differs from that on {other}: compare their validation results. {where}")
+        elif all(save.key for save in saves):
+            inform(f"{best} is a model on which the nodes have agreed. {where}")
+
     def _warn_of_missed_epochs(self, node: Node) -> None:
         """Warn if the script has chosen a best model without some epochs. The nodes that had these may have left."""
         from adpsgd_node.trainer.node import announced_epochs
@@ -142,20 +190,24 @@ class SavedModels:
         if self.missed is None or not self.missed.gaps:
             return
         has_saved = bool(self._models) or any(self._may_be_model(save.path) for save in self._others)
-        goes_back = bool(self._other_weights(self._models[-1] if self._models else None))
+        goes_back = bool(self._other_weights(self._models[-1] if self._models else None, even_if_agreed=True))
         # A restarted script may save nothing, as the best model from its earlier start is never surpassed.
         if goes_back or self.missed.script_keeps_best(has_saved=has_saved):
             warn(self.missed.warning(announced_epochs(node), node.name))
 
-    def _other_weights(self, last: _Save | None) -> str:
-        """Return where the script has put other weights in place of its trained ones; empty if it has not."""
+    def _other_weights(self, last: _Save | None, *, even_if_agreed: bool = False) -> str:
+        """Return where the script has put other weights in place of its trained ones; empty if it has not.
+
+        even_if_agreed: whether the agreed model of an earlier epoch counts as other weights, too.
+        """
         if self._loaded_early:
             return "the script has loaded other weights after its last step, which went into the final averaging"
-        if last is not None and last.differs:
+        if last is not None and last.differs and (even_if_agreed or not last.key):
             return f"the script's last saved model, {last.path}, has other weights than the nodes have agreed on"
-        if self._agreed is not None and not self.is_closed and self._agreed.differ_from(self._model):
-            return "the script has given its model other weights after the nodes agreed"
-        return ""
+        if self._agreed is None or self.is_closed or not self._agreed.differ_from(self._model):
+            return ""
+        is_agreed = not even_if_agreed and self._epochs is not None and self._epochs.key_of(self._model)
+        return "" if is_agreed else "the script has given its model other weights after the nodes agreed"
 
     def _now(self, target: object) -> _Save | None:
         """Return the record of a save at this moment; None unless the script itself saves, after it has joined."""
@@ -177,6 +229,13 @@ class SavedModels:
 
 
 SAVED = SavedModels()
+
+
+def _add(saves: deque[_Save], save: _Save) -> None:
+    """Add a save in place of an earlier one of the same file, so that a frequent one does not displace the others."""
+    for earlier in [earlier for earlier in saves if earlier.path == save.path]:
+        saves.remove(earlier)
+    saves.append(save)
 
 
 def _path_of(target: Any) -> str:

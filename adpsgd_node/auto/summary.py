@@ -124,7 +124,10 @@ class Summary:
         return f"whole at present; several nodes can share the {division.whole} micro-batches of each"
 
     def _differences(self) -> str:
-        usual = "with several nodes, each script sees only its part of the batches, and validates its own weights"
+        loop = self._loop
+        agrees = loop.agreement.is_on and loop.epoch_samples and not loop.driver.counts_steps
+        usual = "with several nodes, each script sees only its part of the batches, and "
+        usual += "has its own weights until an epoch ends" if agrees else "validates its own weights"
         if place := self._subject.repetition.place:
             return f"{usual}. The nodes share only the first model: if {place} trains more, each node does that alone"
         return usual

@@ -78,6 +78,8 @@ class RunRecord:
     script_is_due: bool = False
     """Whether the node has started a script that has trained, and has not ended well since. False in a record of
     version 0.5.0 or earlier."""
+    stopped_early: bool = False
+    """Whether the early stopping of a plain loop has finished the run, so that an edited script continues it."""
 
     @property
     def target_samples(self) -> int:
@@ -130,6 +132,7 @@ def encode_run(record: RunRecord) -> bytes:
         "script_steps": record.script_steps,
         "extra": record.extra,
         "script_is_due": int(record.script_is_due),
+        "stopped_early": int(record.stopped_early),
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -181,6 +184,7 @@ def decode_run(data: bytes) -> RunRecord:
         script_steps=read.count("script_steps"),
         extra=read.count("extra"),
         script_is_due=bool(read.count("script_is_due", 1)),
+        stopped_early=bool(read.count("stopped_early", 1)),
     )
 
 

@@ -181,6 +181,7 @@ class DaemonNode:
             is_stepping=self._is_stepping,
             offered_model=self._offered_model,
             resume_trainer=self._resume_trainer,
+            wake_trainer=self._wake_trainer,
         )
 
     def fail(self, error: AdpsgdError) -> None:
@@ -276,6 +277,7 @@ class DaemonNode:
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))
             model_buffer.header.plateau = self.run.state.plateau
+            model_buffer.header.ended_by_votes = self.target_reached and self.early_end.has_ended_run
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         if model_buffer is not None and self.training.has_model:
             self._script_position.follow(model_buffer.header, self.run_progress(), asyncio.get_running_loop().time())

@@ -28,6 +28,8 @@ from adpsgd_node.daemon.config.settings import (
     PairingName,
     TopologyName,
 )
+from adpsgd_node.daemon.epoch_agreement.rounds import Rounds, RoundsContext
+from adpsgd_node.daemon.epoch_agreement.script_requests import RequestsContext, ScriptRequests
 from adpsgd_node.daemon.exchange.comparison import Comparison
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport
@@ -130,6 +132,7 @@ class SessionCallbacks:
     """Returns what this node could send to a joining one."""
     resume_trainer: Callable[[int], None]
     """Wake the trainer, which waits for the algorithm's work after this step; 0: it does not wait."""
+    wake_trainer: Callable[[], None]
 
 
 class Session:
@@ -147,6 +150,7 @@ class Session:
         self._build_gossip(context)
         self._build_joining(context, callbacks)
         self._build_finishing(context, callbacks)
+        self._build_agreement(context, callbacks)
         self._build_handlers(context)
 
     def _build_membership(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
@@ -363,6 +367,39 @@ class Session:
         self.best_handover.on_giving = lambda: self.relayed_calls.neighbors_changed()
         self.donor.take_best = self.best_handover.take
 
+    def _build_agreement(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
+        """Create the parts that agree with other nodes on each epoch's model."""
+        self._rounds = Rounds(
+            RoundsContext(
+                identity=self.identity,
+                run_id=context.run_id,
+                transport=self.relayed,
+                live=self.membership.swim.live,
+                engine=self.engine,
+                throttle=context.throttle,
+                tasks=context.tasks,
+            )
+        )
+        self.script_requests = ScriptRequests(
+            self._rounds,
+            RequestsContext(
+                membership=self.membership,
+                engine=self.engine,
+                frequency=self.gossip.frequency,
+                metrics=context.metrics,
+                tasks=context.tasks,
+                may_share_model=self._may_share_model,
+                run_has_ended=lambda: context.run_store.target_reached,
+                wake_trainer=callbacks.wake_trainer,
+            ),
+        )
+
+    def _may_share_model(self) -> bool:
+        """Return whether the script's model is the run's, and may reach other nodes."""
+        offered = self._callbacks.offered_model()
+        is_trained_here = self._context.training.result is None
+        return offered.has_model and offered.phase in HOLDING and is_trained_here and not offered.held
+
     def _build_handlers(self, context: SessionContext) -> None:
         """Route the calls and streams of peers, direct and relayed, to the parts."""
         server = SnapshotServer(
@@ -379,11 +416,13 @@ class Session:
                 Method.SETTLE: self.engine.reconcile,
                 Method.COMPARE: self.comparison.answer,
                 Method.OFFER: self.donor.offer,
+                Method.REPORT: self._rounds.answer,
             },
             {
                 StreamMethod.EXCHANGE: self.engine.converse,
                 StreamMethod.FETCH: self.donor.fetch,
                 StreamMethod.SNAPSHOT: server.serve,
+                StreamMethod.AVERAGE: self._rounds.serve,
             },
             needed=self._needs_relay,
         )
@@ -397,6 +436,7 @@ class Session:
             Method.COMPARE: self.comparison.answer,
             Method.OFFER: self.donor.offer,
             Method.SHARE: self.samples.answer,
+            Method.REPORT: self._rounds.answer,
             Method.RELAY_WAIT: self.relay.wait,
             Method.RELAY_CALL: self.relay.call,
             **self.algorithm.unary(),
@@ -406,6 +446,7 @@ class Session:
             StreamMethod.EXCHANGE: self.engine.converse,
             StreamMethod.FETCH: self.donor.fetch,
             StreamMethod.SNAPSHOT: server.serve,
+            StreamMethod.AVERAGE: self._rounds.serve,
             StreamMethod.UPLOAD: partial(receive_upload, context.run_id),
             StreamMethod.RELAY_CARRY: self.relay.serve,
             **self.algorithm.streams(),
@@ -423,6 +464,7 @@ class Session:
     def members_changed(self) -> None:
         """Update this node's neighbors, and whether they need a relay to call it."""
         self.gossip.members_changed()
+        self._rounds.members_changed()
         self.relayed_calls.neighbors_changed()
 
     def end_work_with_lost(self, member: Member, before: Member | None) -> None:
@@ -447,6 +489,7 @@ class Session:
         self.gossip.close()
         self.samples.close()
         self.early_end.close()
+        self._rounds.close()
         self.close_relay()
 
     def close_relay(self) -> None:

@@ -219,7 +219,8 @@ class OwnSteps:
 class OwnBestWarning:
     """Warns once that a framework chooses its best checkpoint among the evaluations of this node only.
 
-    There is no warning if this process has seen all of the run's training: from the start, and as the only node.
+    There is no warning if this process has evaluated all of the run's models: from the start, and either as the only
+    node, or each time with a model on which the nodes had agreed.
     """
 
     def __init__(self, loop: Loop, chooser: str, advice: str, *, remembers: bool = False) -> None:
@@ -230,7 +231,9 @@ class OwnBestWarning:
         remembers: whether the framework also knows the evaluations of this node's earlier starts.
         """
         self._loop = loop
-        self._began_late = loop.progress().samples > 0 and not remembers
+        # With agreements, the first model that all nodes evaluate is that of the first epoch.
+        unseen = loop.run().progress // loop.epoch_samples if loop.agreement.is_on and loop.epoch_samples else None
+        self._began_late = (loop.progress().samples if unseen is None else unseen) > 0 and not remembers
         self._message: str | None = (
             f"{chooser} chooses the best checkpoint only among the evaluations that this node has made"
             f"{'' if remembers else ' since its start'}. If the script loads that checkpoint, each node has "
@@ -239,7 +242,10 @@ class OwnBestWarning:
 
     def chose(self) -> None:
         """Note that the framework has compared an evaluation with the earlier ones."""
-        if self._message is not None and (self._began_late or self._loop.progress().nodes > 1):
+        loop = self._loop
+        is_common = loop.agreement.model is not None or loop.steps.detached or loop.progress().nodes == 1
+        knows_model = loop.rank.index == 0 or not loop.agreement.is_on  # only rank 0 hears of agreements
+        if self._message is not None and knows_model and (self._began_late or not is_common):
             message, self._message = self._message, None
             warn(message)
 

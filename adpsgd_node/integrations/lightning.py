@@ -176,7 +176,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._replayed.begin()
         else:
             self._replayed.end()
-            self._ending.warn_of_own_best()
+            if not (loop_of(node).agreement.is_on and trainer.enable_validation):  # else each validation decides
+                self._ending.warn_of_own_best()
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
         if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:
@@ -205,6 +206,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._replayed.needs_validation = False
             self.node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": None})  # keeps that of training
             self._ending.evaluated(trainer)
+            if not (loop_of(self.node).skipping or trainer.sanity_checking):
+                self._ending.warn_of_own_best()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._end_replay()
@@ -387,7 +390,7 @@ class RunEnding:
             if trainer.should_stop and not before and not self._node.should_stop:
                 trainer.should_stop = False
                 if trainer.fit_loop._can_stop_early:  # `min_epochs` and `min_steps` are reached
-                    self._node.end_run(vote=True)
+                    trainer.should_stop = loop_of(self._node).vote_to_stop()
             elif self_.wait_count == 0:  # the last evaluation was an improvement
                 self._node.withdraw_vote()
 

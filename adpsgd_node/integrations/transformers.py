@@ -133,6 +133,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
             remembers=self._memory.knows_best or begins_run_at_checkpoint,
         )
+        loop.agreement.use.declare(is_used=_uses_model_after_epochs(args, self._callbacks))
         self._limit.warn_if_below_target()
         self._step_samples = options["batch_size"] * args.world_size
         self._most_steps = state.max_steps
@@ -370,6 +371,15 @@ def _lift_epoch_limit() -> None:
         return sys.maxsize if callbacks and args.max_steps > 0 else epochs, *others
 
 
+def _uses_model_after_epochs(args: Any, callbacks: list[Any]) -> bool:
+    """Return whether the Trainer evaluates or saves at the end of an epoch, or a callback of the script may do so."""
+    own = (type(one) for one in callbacks if not type(one).__module__.startswith(("transformers.", "adpsgd_node.")))
+    has_hook = any(
+        kind.on_epoch_end is not TrainerCallback.on_epoch_end for kind in own if hasattr(kind, "on_epoch_end")
+    )
+    return has_hook or "epoch" in (args.eval_strategy, args.save_strategy)
+
+
 def _warm_up(scheduler: Any) -> int | None:
     """Return the warm-up steps of a Transformers schedule; None if it has no such setting."""
     factors = getattr(plain_scheduler(scheduler), "lr_lambdas", ())
@@ -395,8 +405,8 @@ class EarlyStop:
 
         def set_stop(this_control: Any, stop: bool) -> None:
             if stop and self._evaluating and not node.should_stop and state.global_step < state.max_steps:
-                node.end_run(vote=True)
                 self._asked = True
+                vars(this_control)[_FIELD] = loop_of(node).vote_to_stop() or read_stop(this_control)
             else:
                 vars(this_control)[_FIELD] = stop
 

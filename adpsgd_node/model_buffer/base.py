@@ -153,6 +153,16 @@ class ModelBuffer(ABC):
     def add_delta_in_place(self, chunk: int, add: Callable[[Vector], object]) -> None:
         """Call `add` with a chunk's part of `received`: it must add a delta in place (daemon only)."""
 
+    def replace_published(self, chunk: int, values: Vector) -> None:
+        """Put `values` in place of a chunk's published parameters, and keep the difference as a delta (daemon only).
+
+        The view stays the same. The trainer must have published all its steps, and must wait until it has loaded
+        `live`.
+        """
+        live = self.live_chunk(chunk)
+        self.add_delta(chunk, live - values)
+        live[:] = values
+
     @abstractmethod
     def has_pending(self, chunk: int) -> bool:
         """Return whether the trainer's published parameters of this chunk lack a delta of an exchange."""

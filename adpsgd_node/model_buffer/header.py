@@ -6,8 +6,8 @@ word, so the other process reads the old or the new value, never a mix. A counte
 announces, which relies on the other process seeing writes in their order. x86-64 guarantees that; aarch64 does not.
 
 The header also holds the values that the script logs (`LoggedTable`), the samples that the trainer is assigned
-(`AssignedTable`), the reports by which nodes share a stream (`LaneTable`), and this node's place among the nodes that
-train (`DataParallelRank`).
+(`AssignedTable`), the reports by which nodes share a stream (`LaneTable`), the requests for an epoch's agreed model
+(`AgreementTable`), and this node's place among the nodes that train (`DataParallelRank`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.core.run.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
 from adpsgd_node.core.run.run_state import Plateau
+from adpsgd_node.model_buffer.agreement_table import AgreementTable
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
 
@@ -59,6 +60,7 @@ _LOGGED = 8192
 _ASSIGNED = 2048
 _OWN_LANE = 16384
 _DIGESTS = _OWN_LANE + LANE_TABLE_BYTES
+_AGREEMENT = 18176
 _PEER_LANE = 18432
 _SAME_BATCHES = _PEER_LANE + LANE_TABLE_BYTES
 _GRADIENT = 20480
@@ -353,6 +355,8 @@ class Header(ctypes.Union):
     """The part of a whole step's squared gradient that is noise."""
     sample_gradient = _Field(_DAEMON + 408, WHOLE, int)
     """Request for the trainer to sample the gradient of its next step; 0 means no request."""
+    ended_by_votes = _Field(_DAEMON + 424, WHOLE, int)
+    """1 if the run has reached a target that the votes of the scripts have lowered."""
     plateau = _Plateau(_DAEMON + 192)
     """The run's state of the script's `ReduceLROnPlateau`."""
     reference = _StepSize(_DAEMON + 256)
@@ -442,6 +446,8 @@ class Header(ctypes.Union):
         """How far the trainer has read its stream, and its gifts; written by the trainer."""
         self.peer_lane = LaneTable(self.memory[_PEER_LANE : _PEER_LANE + LANE_TABLE_BYTES])
         """The same of the peer that was last heard, with all peers' gifts to this node; written by the daemon."""
+        self.agreement = AgreementTable.from_buffer(self.memory[_AGREEMENT:_PEER_LANE])  # type: ignore[arg-type]
+        """The requests for the agreed model of an epoch."""
         self.gradient: npt.NDArray[np.float32] = self.memory[_GRADIENT:].view(np.float32)
         """The latest sample of the gradient; written by the trainer."""
         self._digests = self.memory[_DIGESTS:].view(np.uint32)[: COMPARED_STEPS + 1]
@@ -491,6 +497,7 @@ class Header(ctypes.Union):
 
 
 assert _FIRST_ENTRY + MAX_LOGGED * _ENTRY.itemsize <= LOGGED_BYTES
+assert _DIGESTS + 4 * (COMPARED_STEPS + 1) <= _AGREEMENT
 
 
 class LoggedTable:

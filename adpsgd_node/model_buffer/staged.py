@@ -118,7 +118,7 @@ class StagedModelBuffer(ModelBuffer):
         self.delta_chunk: npt.NDArray[np.int32] = self._array(offsets["delta_chunk"], np.int32, slots)
         """Per slot of `deltas`, the chunk to which its delta belongs."""
         self.loaded: npt.NDArray[np.uint8] = self._array(offsets["loaded"], np.uint8, chunks)
-        """Per chunk, set to 1 by the trainer when it loads `live` and rounds it to the model's own dtype."""
+        """Per chunk, set to 1 when the trainer loads `live` and rounds it to the model's own dtype."""
         self.update_chunk: npt.NDArray[np.int32] = self._array(offsets["update_chunk"], np.int32, slots)
         """Per slot of `updates`, the chunk published in it. The trainer writes the arrays from here to `held`."""
         self.update_deltas: npt.NDArray[np.int32] = self._array(
@@ -233,6 +233,10 @@ class StagedModelBuffer(ModelBuffer):
             self.waiting[chunk] = 1
             self._hand_out_received(chunk)
         self.version.data[chunk] += 1
+
+    def replace_published(self, chunk: int, values: Vector) -> None:
+        super().replace_published(chunk, values)
+        self.loaded[chunk] = 1  # 16-bit tensors round these values
 
     def has_pending(self, chunk: int) -> bool:
         return bool(self.waiting[chunk] or self.slots_of[chunk, 0])

@@ -66,6 +66,7 @@ class Method(enum.Enum):
     OFFER = "/adpsgd.v1.Model/Offer"
     WORLD = "/adpsgd.v1.Model/World"
     SHARE = "/adpsgd.v1.Samples/Share"
+    REPORT = "/adpsgd.v1.Agreement/Report"
     RELAY_WAIT = "/adpsgd.v1.Relay/Wait"
     RELAY_CALL = "/adpsgd.v1.Relay/Call"
 
@@ -78,6 +79,7 @@ class StreamMethod(enum.Enum):
     FETCH = "/adpsgd.v1.Model/Fetch"
     UPDATE = "/adpsgd.v1.ParameterServer/Update"
     SNAPSHOT = "/adpsgd.v1.Export/Snapshot"
+    AVERAGE = "/adpsgd.v1.Agreement/Average"
     RELAY_CARRY = "/adpsgd.v1.Relay/Carry"
 
 

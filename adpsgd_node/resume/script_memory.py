@@ -43,6 +43,7 @@ from adpsgd_node.resume.snapshot import (
 from adpsgd_node.resume.variables import TOGETHER, LoopVariables, changed_texts, texts_of
 from adpsgd_node.source.loop_code import OuterLoop
 from adpsgd_node.source.loop_data import LoopData, Role, Variable
+from adpsgd_node.source.patience import PatienceExit
 
 BUDGET, URGENT_BUDGET = (0.5, 0.005), (10.0, 0.05)
 """Seconds that snapshots may take, and the part of the script's time beyond these; the second once the script has
@@ -553,6 +554,11 @@ class ScriptMemory:
     def outer_loop(self) -> OuterLoop | None:
         """The loop whose variables are kept; None if its source cannot be read, or before the first step."""
         return None if self._variables is None else self._variables.data.outer
+
+    @property
+    def patience_exits(self) -> dict[tuple[str, int], PatienceExit]:
+        """The tests of the loop's early stopping, by file and line."""
+        return {} if self._variables is None else self._variables.data.patience_exits
 
     def _sees_variables(self) -> bool:
         """Return whether the frames that hold the loop's variables are on this thread's stack."""

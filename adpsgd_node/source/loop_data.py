@@ -22,6 +22,7 @@ from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from adpsgd_node.source.loop_code import Code, LoopCode
+from adpsgd_node.source.patience import patience_exits
 from adpsgd_node.source.places import Place, Places
 from adpsgd_node.source.syntax import called_name, function_at, key_of, walk
 from adpsgd_node.source.updates import How, Update, cleared_in, names_in, nodes_of, variable_of
@@ -90,6 +91,7 @@ class LoopData:
         """File and line of each test that may end the training because of a score."""
         self.counted_exits = {at for at in looping if exits[at] & waiting}
         """Those of them that test a count of validations without an improvement."""
+        self.patience_exits = patience_exits(codes, waiting)
         self._variables: dict[tuple[Place, type], Variable | None] = {}
 
     def variables(self, places: Places) -> Iterator[tuple[Variable, Any]]:

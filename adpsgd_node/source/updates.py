@@ -38,7 +38,7 @@ _METHODS = {
 }
 _FUNCTIONS = {"heappush": How.ADD, "insort": How.ADD} | dict.fromkeys(("heappop", "heappushpop"), How.REMOVE)
 _EXTREMES = frozenset({"min", "max", "minimum", "maximum", "argmin", "argmax"})
-_CLOCKS = frozenset({"time", "monotonic", "perf_counter", "default_timer"})
+CLOCKS = frozenset({"time", "monotonic", "perf_counter", "default_timer"})
 _ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
@@ -99,7 +99,7 @@ class Updates:
                     self._first_reads.setdefault(_name(node), node.lineno)
         self._read(statements, Names(), None)
 
-    def _tested(self, test: ast.expr) -> Names:
+    def tested(self, test: ast.expr) -> Names:
         """Return the names in a test, and those behind a flag such as `improved = loss < best`."""
         names = names_in(test)
         return names.union(*(self._flags.get(name, ()) for name in names))
@@ -107,7 +107,7 @@ class Updates:
     def _read(self, statements: Sequence[ast.AST], conditions: Names, branch: ast.If | None) -> None:
         for node in statements:
             if isinstance(node, ast.If):
-                inner = conditions | self._tested(node.test)
+                inner = conditions | self.tested(node.test)
                 self._read(node.body, inner, node)
                 self._read(node.orelse, inner, node)
                 if leaves(node.body) or leaves(node.orelse):
@@ -116,7 +116,7 @@ class Updates:
                     conditions = inner
             elif isinstance(node, ast.For | ast.While | ast.With | ast.Try | ast.Match | ast.match_case):
                 if isinstance(node, ast.While):
-                    self.exits[node.lineno] = self._tested(node.test)
+                    self.exits[node.lineno] = self.tested(node.test)
                 for block in ("body", "orelse", "finalbody", "cases"):
                     self._read(getattr(node, block, ()), conditions, branch)
             else:
@@ -132,7 +132,7 @@ class Updates:
         parts, read = list(walk([value] if value else [])), names_in(value) if value else Names()
         for part in parts:
             if isinstance(part, ast.IfExp | ast.Compare):
-                conditions |= self._tested(getattr(part, "test", part))
+                conditions |= self.tested(getattr(part, "test", part))
         extremes = (one for one in parts if isinstance(one, ast.Call) and called_name(one) in _EXTREMES)
         is_extreme = any(name in names_in(one) for call in extremes for one in call.args if type(one) is not ast.BinOp)
         count = next(filter(None, (_count(part, name) for part in parts)), 0)
@@ -158,7 +158,7 @@ class Updates:
             branch=branch,
             keeps_best=keeps_best and not is_arithmetic,
             is_fresh=how is How.ASSIGN and not is_read,
-            reads_clock=value is not None and not _CLOCKS.isdisjoint(self._tested(value)),
+            reads_clock=value is not None and not CLOCKS.isdisjoint(self.tested(value)),
             count=count,
         )
         self.updates.append(update)

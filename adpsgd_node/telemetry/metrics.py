@@ -21,6 +21,7 @@ from prometheus_client import (
     generate_latest,
 )
 
+from adpsgd_node.core.epoch_agreement import participant
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.membership.member import MemberState, Phase
@@ -81,6 +82,7 @@ class Metrics:
         self._exchange = _Exchange(registry)
         self._server = _Server(registry)
         self._joining = _Joining(registry)
+        self._agreement = _Agreement(registry)
         self._membership = _Membership(registry)
         self._checkpoint = _Checkpoint(registry)
         self.node_state = NodeStateGauges(registry)
@@ -225,6 +227,12 @@ class Metrics:
         self._server.staleness.observe(staleness)
 
     # Joining: the model sent to joining nodes, and the model that this node fetched when it joined.
+
+    def agreement_ended(self, outcome: participant.Outcome, sent_bytes: int, seconds: float) -> None:
+        """Count an attempt to agree with other nodes on an epoch's model."""
+        self._agreement.ended.labels(outcome.name.lower()).inc()
+        self._agreement.sent.inc(sent_bytes)
+        self._agreement.seconds.inc(seconds)
 
     def model_sent(self, count: int) -> None:
         """Count bytes of the model that were sent to a joining node."""
@@ -494,6 +502,19 @@ class _Joining:
         )
         for end in FetchOutcome:
             self.fetches.labels(end.value)
+
+
+class _Agreement:
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.ended = Counter(
+            "adpsgd_agreements_total", "Attempts to agree on an epoch's model.", ["outcome"], registry=registry
+        )
+        self.sent = Counter("adpsgd_agreement_bytes_sent_total", "Bytes that these have sent.", registry=registry)
+        self.seconds = Counter(
+            "adpsgd_agreement_seconds_total", "Their time, with the wait for other nodes.", registry=registry
+        )
+        for outcome in participant.Outcome:
+            self.ended.labels(outcome.name.lower())
 
 
 class _Membership:

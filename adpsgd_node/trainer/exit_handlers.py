@@ -16,7 +16,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import FrameType
 
 from adpsgd_node.errors import AdpsgdError, DaemonLostError
@@ -84,6 +84,15 @@ class ExitHandlers:
         waited, self.in_step = self.in_step and self.terminated, False
         if waited:
             raise SystemExit(128 + signal.SIGTERM)
+
+    @contextlib.contextmanager
+    def uninterrupted(self) -> Iterator[None]:
+        """Make SIGTERM wait for the end of a block that changes the model between two steps."""
+        self.in_step = True
+        try:
+            yield
+        finally:
+            self.step_ended()
 
     def _restore_signal_handler(self) -> None:
         if self._handles and signal.getsignal(signal.SIGTERM) == self._on_signal:

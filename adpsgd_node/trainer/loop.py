@@ -31,6 +31,7 @@ from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
 from adpsgd_node.resume.script_memory import MemoryHost, Point, ScriptMemory
+from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost, EpochAgreement
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_sums import read_sums
@@ -102,6 +103,7 @@ class LoopHost:
     vote_to_end: Callable[[], None]
     script_folder: str
     """See `Attached.script_folder`."""
+    agreement: AgreementHost
 
 
 class LoopListener(Protocol):
@@ -192,6 +194,7 @@ class Loop:
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
         self.memory = ScriptMemory(self._memory_host())
+        self.agreement = EpochAgreement(host.agreement, self._on_all_ranks)
 
     def drive_by(self, driver: Driver) -> Driver:
         """Replace the loop's driver, once the script has shown which kind of loop it has. Return the new driver."""
@@ -314,6 +317,7 @@ class Loop:
         if self.steps.no_op and not self.steps.detached and not self.driver.asks_to_stop and self.run().ended:
             # Or else the other nodes would wait until this loop has skipped all its epochs.
             self.driver.finish(FinishReason.RUN_ENDED)
+        self.agreement.use.stop()
         self._jumps = jumps or self.driver.jumps_to_epoch()
         if order is not None and not self.passes.trained and not self.steps.detached:
             self._begin_first_pass(order, shown_epoch)
@@ -448,6 +452,29 @@ class Loop:
         self.host.between_batches()
         return decision() if relayed is None else relayed.reached
 
+    def _on_all_ranks(self, work: Callable[[], int]) -> int:
+        """Like `decide`, but without saving or leaving, so it may also be called at the end of a step."""
+        key = self.passes.trained, -next(self._decisions)
+        relayed = self.host.source.relay(key, lambda: Batch(Kind.NO_OP, (), work()))
+        return 0 if relayed is None else relayed.reached
+
+    def vote_to_stop(self) -> bool:
+        """Vote to end the run, as early stopping would end the script's loop; return whether the run has ended.
+
+        All ranks must call this. Scripts that have validated the same model vote together, so it waits for their votes.
+        """
+
+        def vote() -> int:
+            self.host.vote_to_end()
+            if not self.skipping:
+                self.agreement.await_votes(self.steps.usual_samples())
+            return self.host.header.stopping
+
+        if self.agreement.is_on:
+            return bool(self._on_all_ranks(vote))
+        self.host.vote_to_end()
+        return False
+
     def skip_step(self, *, catching_up: bool) -> None:
         """Make the next step a no-op step. catching_up: whether the script is behind the run, as in a skipped epoch."""
         if not self._skips_step:
@@ -480,6 +507,7 @@ class Loop:
             self.driver.settle_start()
         if first_of_pass := passes.current is not None and not passes.current.stepped:
             self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
+            self._announce_pass()
         self.check.before_step(steps.batches, self._pause_s)
         self.rates.before_step(first_of_pass=first_of_pass)
         return steps.no_op
@@ -525,6 +553,10 @@ class Loop:
             self.driver.update_target()
         if self.summarize is not None and self.steps.tried >= self._summary_step:
             self._summary_step = self.steps.tried + self.summarize(False)
+        # A wrapper that reads ahead has ended the pass before this step.
+        this = self.passes.current
+        if self.agreement.is_due and this is not None and this.exhausted and self._agree_on_epoch(this):
+            self.driver.pass_ended()
 
     def remember(self, epoch: int | None = None) -> None:
         """Store the script's own data for a restart; see `ScriptMemory.remember`."""
@@ -537,6 +569,7 @@ class Loop:
         log_decision(f"the node finishes, because {reason.value}", evidence)
         self._end_summary()
         self._close_pass_watcher()
+        self.agreement.before_finish()
         self.passes.finish()
         self.check.loop_ended()
         self.driver.loop_ended()
@@ -555,6 +588,7 @@ class Loop:
         """
         self._end_summary()
         self._close_pass_watcher()
+        self.agreement.close()
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
         self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
@@ -608,11 +642,41 @@ class Loop:
                 self._settle_buffers(undo=True)  # for batches that have followed the last step
                 if self._skips_step:  # the no-op step that is due comes in the next pass
                     self._buffers.keep()
+            if self.agreement.is_due:
+                self._agree_on_epoch(this)
             self.check.pass_ended(this)
             self.driver.pass_ended()
             if self.driver.last_pass_has_ended and not self.steps.detached:
                 mark_ended(self.host.header)
         return False
+
+    def _announce_pass(self) -> None:
+        """Let the other nodes expect this one at the end of its pass, if that pass is a part of an epoch."""
+        this = self.passes.current
+        assert this is not None, "its first step begins"
+        has_epochs = this.shape is not None and not (this.shape.endless or self._jumps or self.driver.counts_steps)
+        if self.agreement.is_on and has_epochs:
+            is_skipped = this.after_end or self.passes.is_skipped(this, self.run())
+            self.agreement.pass_began(this.epoch, trains=not is_skipped)
+
+    def _agree_on_epoch(self, this: Pass) -> bool:
+        """Agree on the model of a pass that has ended, once its last step is made; return whether nodes have agreed."""
+        if this.pending:
+            return False
+        # Under `--auto`, the final averaging follows the last pass, unless the last evaluation may choose the model.
+        finishes = self.driver.last_pass_has_ended and is_unchanged() and not self.host.keeps_best()
+        if finishes or this.no_op or self.driver.counts_steps or self.is_leaving:
+            self.agreement.skip_pass()
+            return False
+        epochs = self.passes.epochs_at(self.run().target)
+        has_agreed = self.agreement.pass_ended(
+            this.epoch,
+            max(0, epochs - this.epoch - 1) if epochs else None,
+            has_slow_weights=self.training.copies.on_delta is not None,
+        )
+        if has_agreed and self._buffers.are_kept:  # the next step is a no-op, after which these are put back
+            self._buffers.keep()
+        return has_agreed
 
     def _before_first_batch(self, this: Pass) -> None:
         """Update the script's memory if this pass follows the training pass, whose epoch is then complete."""

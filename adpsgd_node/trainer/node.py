@@ -33,6 +33,8 @@ from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.errors import AdpsgdError, ConfigError, DaemonLostError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import DataParallelRank, read_place
+from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost
+from adpsgd_node.trainer.agreement.requests import Requests
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
 from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
@@ -124,8 +126,8 @@ class Node:
         """The header as the script sees it. With several ranks, it changes only between steps, and for all ranks alike.
         """
         self._run = RunReader(self._header, self._view, self._ended)
-        self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored(), EpochDriver)
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
+        self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored(), EpochDriver)
         pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
         self._strategy = self._own_strategy(pause, world) if group is None else group
         self._run.totals = self._strategy.totals if self._strategy.acts else None
@@ -596,6 +598,9 @@ class Node:
             without_the_others=bool(self._header.leaving) and math.isinf(agreed.consensus_distance)
         )
         self._replica.load_final_values()
+        # The other ranks of a sharded model load the final values by themselves.
+        if not (agreed.apart or agreed.best or (self._group is not None and self._group.sharded)):
+            self._loop.agreement.agree_on_final_model()
         self._frozen.set_batch_counters(agreed.steps_total)
         if agreed.members > 1:
             self._training.copies.averages.agreed()
@@ -760,6 +765,21 @@ class Node:
             keeps_best=lambda: self._keeps_best,
             vote_to_end=functools.partial(self.end_run, vote=True),
             script_folder=self._connection.attached.script_folder,
+            agreement=self._agreement_host(),
+        )
+
+    def _agreement_host(self) -> AgreementHost:
+        """Return what the `EpochAgreement` needs of this node. The strategy and the handlers do not exist yet."""
+        leads = self._group is None or self._group.rank.number == 0
+        return AgreementHost(
+            is_on=self._connection.attached.agrees_on_epochs,
+            header=self._header,
+            view=self._view,
+            replica=self._replica,
+            requests=Requests(self._header, self._daemon_wait, self._wake_daemon) if leads else None,
+            without_steps=lambda: self._strategy.without_steps(),
+            uninterrupted=lambda: self._exit_handlers.uninterrupted(),
+            set_batch_counters=self._frozen.set_batch_counters,
         )
 
     def _progress(self) -> Progress:

@@ -44,6 +44,7 @@ _MEMBER = form(
     relays=unsent(False),
     relays_results=unsent(False),
     has_ceiling=unsent(False),
+    agrees_on_epochs=unsent(False),
 )
 
 _WITHIN = only("timeout_s", TIMEOUT)

@@ -205,6 +205,8 @@ class Attached:
     """Folder in which the trainer keeps the script's own files and data for a restart; empty: keep none."""
     target_epochs: Annotated[int, TOTAL] = 0
     """Value of `--epochs`, rounded down; 0: not given. The run has its target only once an epoch's size is known."""
+    agrees_on_epochs: bool = False
+    """Whether the script is to agree with others on each epoch's model, and to vote when it would stop early."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from adpsgd_node.ids import PROTOCOL_VERSION
 from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
-from adpsgd_node.wire.v1 import exchange_pb2, export_pb2, membership_pb2, model_pb2, server_pb2
+from adpsgd_node.wire.v1 import agreement_pb2, exchange_pb2, export_pb2, membership_pb2, model_pb2, server_pb2
 from support.node_process import NodeProcess, Nodes
 
 __all__ = ["Outcome", "flood_a_run"]
@@ -40,12 +40,14 @@ REQUESTS: dict[Method, type[Message]] = {
     Method.SETTLE: exchange_pb2.SettleRequest,
     Method.OFFER: model_pb2.OfferRequest,
     Method.WORLD: model_pb2.WorldRequest,
+    Method.REPORT: agreement_pb2.PassReport,
 }
 FRAMES: dict[StreamMethod, type[Message]] = {
     StreamMethod.EXCHANGE: exchange_pb2.ExchangeFrame,
     StreamMethod.FETCH: model_pb2.FetchFrame,
     StreamMethod.UPDATE: server_pb2.UpdateFrame,
     StreamMethod.SNAPSHOT: export_pb2.SnapshotFrame,
+    StreamMethod.AVERAGE: agreement_pb2.AverageFrame,
 }
 MEMBERSHIP = (Method.DELIVER, Method.JOIN)
 """What a member says there is believed: as one of the run a stranger could end it, which is no fault of a parser."""

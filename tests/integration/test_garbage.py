@@ -13,6 +13,7 @@ import pytest
 from fuzz.flood import GROWTH, flood_a_run
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.epoch_agreement.message import Report
 from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Reconcile
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import JoinRequest, Packet
@@ -20,6 +21,7 @@ from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod
+from adpsgd_node.wire.agreement import PassReport, encode_report
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.commands import TargetChange
 from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_reconcile
@@ -102,6 +104,7 @@ def _calls(node: NodeId) -> dict[Method, bytes]:
         Method.JOIN: encode_join_request(join),
         Method.SETTLE: encode_reconcile(reconcile),
         Method.OFFER: encode_offer_request(offer),
+        Method.REPORT: encode_report(PassReport(RUN, Report(source=WHO, sequence=1, round=1, has_arrived=True))),
     }
 
 

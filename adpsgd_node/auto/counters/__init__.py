@@ -13,6 +13,6 @@ rate, evaluation, saving and end then follow the run by themselves.
   has its warnings.
 - `carried` sees to the variables that the loop carries to its rate and its loss, and `repeat` lets some of them keep
   up with a jump.
-- `epochs` finds the number of epochs of a loop over a DataLoader, and `early_stopping` keeps the epochs that the script
-  skips from ending that loop.
+- `epochs` finds the number of epochs of a loop over a DataLoader, and `early_stopping` lets the node decide when that
+  loop ends early: not in the epochs that the script skips, and by the vote in `stop_vote`.
 """

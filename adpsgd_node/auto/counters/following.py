@@ -27,6 +27,7 @@ from adpsgd_node.auto.counters.leaving import EpochLeaving
 from adpsgd_node.auto.counters.pacing_index import PacingIndex
 from adpsgd_node.auto.counters.site import SCRIPT, SITES, TRAINING_LOOPS, Site
 from adpsgd_node.auto.counters.stack import Stack, waits_in
+from adpsgd_node.auto.counters.stop_vote import StopVote
 from adpsgd_node.auto.micro_batches.dividing import Dividing
 from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.config import auto_options
@@ -74,6 +75,7 @@ class CounterDriver(EpochDriver):
         self._pause = pause
         self._epochs, self._advice = EpochLoop(loop.passes, reading), Advice(loop)
         self._carried = Carried(self._advice)
+        self._vote = StopVote(loop, self._epochs)
         self._trainer = os.getpid(), threading.get_ident()
         self._main: Counter | None = None
         self._counters: dict[Site, Counter] = {}
@@ -253,6 +255,7 @@ class CounterDriver(EpochDriver):
 
     def loop_ended(self) -> None:
         super().loop_ended()
+        self._vote.loop_ended()
         self._dividing.close()
         self._carried.close(self._counters.values())
         if self.inferred_target == self.loop.run().target:
@@ -270,7 +273,13 @@ class CounterDriver(EpochDriver):
     def holds_back(self, file: str, line: int) -> bool:
         """Answer `hooks.holds`."""
         loop = self.loop
-        return loop.memory.is_watching and self._in_trainer() and loop.memory.forbids_exit(file, line)
+        if loop.memory.is_watching and self._in_trainer() and loop.memory.forbids_exit(file, line):
+            return True
+        return self._in_trainer() and self._vote.holds(file, line, SCRIPT.exit_cause)
+
+    def stops(self, file: str, line: int) -> bool:
+        """Answer `hooks.stops`. A test within a step asks each time, so the usual answer takes no further call."""
+        return bool(self.loop.host.view.ended_by_votes) and self._in_trainer() and self._vote.stops(file, line)
 
     def counted(self) -> tuple[int, frozenset[str]]:
         names = frozenset(last_name(site.variable) for site in self._counters)

@@ -62,8 +62,20 @@ def called(key: str) -> None:
 
 
 def holds(file: str, line: int) -> bool:
-    """Return whether the test in this line must not end its loop, as early stopping has seen no new model."""
+    """Return whether the test in this line must not end its loop, as early stopping would come too soon."""
     return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.holds_back(file, line)
+
+
+def stops(file: str, line: int) -> bool:
+    """Return whether the test in this line must end its loop, as the early stopping of most nodes has ended the run."""
+    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.stops(file, line)
+
+
+def cause(index: int) -> bool:
+    """Note which part of a test ends a loop, and return True."""
+    if not is_compiling():
+        SCRIPT.exit_cause = index
+    return True
 
 
 def left(key: str) -> None:

@@ -190,7 +190,7 @@ class _Rewriter(ast.NodeTransformer):
     def rewrite_exits(self, tree: ast.Module) -> None:
         """Rewrite early stopping and the leaving of epochs. This moves statements that other rewriting looks for."""
         for node in self._exits:
-            early_stopping.rewrite(node, lambda line: self._call("holds", ast.Constant(self._path), ast.Constant(line)))
+            early_stopping.rewrite(node, self._path, self._call)
         for block in _blocks(tree) if self._nested else ():
             for loop in self._nested.intersection(block):
                 own_key = ast.Constant(key_of(self._path, loop))

@@ -150,6 +150,8 @@ class Driver(Protocol):
 
     def holds_back(self, file: str, line: int) -> bool: ...
 
+    def stops(self, file: str, line: int) -> bool: ...
+
     def left(self, key: str) -> None: ...
 
     def iteration_began(self) -> None: ...
@@ -171,6 +173,8 @@ class ScriptState:
     """The key of the running loop over epochs, if its epochs are recorded; else empty."""
     is_outside_run: bool = False
     """Whether all that the script trains from here on is outside the run, as a later fold is."""
+    exit_cause: int = 0
+    """The part of the latest test with several causes that has ended a loop; see `early_stopping`."""
 
 
 SITES: dict[str, Site] = {}

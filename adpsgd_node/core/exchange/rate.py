@@ -113,7 +113,7 @@ class PeerRate:
         """The shortest wait for the peer's `Accept`."""
         self.accepts_at_once = False
         """Whether the peer's latest `Accept` came about as soon as the link allows."""
-        self._best_bytes_per_s = 0.0
+        self.best_bytes_per_s = 0.0
         self._doublings = 0
         self.last_message = -math.inf
         """When the last message of an exchange came; -inf: none did, or the last exchange broke."""
@@ -137,7 +137,7 @@ class PeerRate:
         self._doublings = 0
         if count > 0:
             self._seconds_per_byte.add(seconds / count)
-            self._best_bytes_per_s = max(self._best_bytes_per_s, count / seconds if seconds else math.inf)
+            self.best_bytes_per_s = max(self.best_bytes_per_s, count / seconds if seconds else math.inf)
 
     def timed_out(self) -> None:
         """Record a missed deadline: the next ones are twice as long."""
@@ -171,7 +171,7 @@ class PeerRate:
     @property
     def local(self) -> bool:
         """Whether the peer is on the local network. The best times count, as busy processors lengthen the others."""
-        return is_local(self._round_trip_s, self._best_bytes_per_s)
+        return is_local(self._round_trip_s, self.best_bytes_per_s)
 
     def _is_fast(self, bytes_per_s: float) -> bool:
         """Return whether the peer is known to have at least this speed."""

@@ -68,6 +68,8 @@ class Member:
     """Whether it also uses relayed calls for the best model and for exports."""
     has_ceiling: bool = False
     """Whether its version lets the gain rise as far as its own steps allow, and not only to a fixed limit."""
+    agrees_on_epochs: bool = False
+    """Whether its version knows the agreement on an epoch's model (`core.epoch_agreement`)."""
 
     @property
     def name(self) -> str:
@@ -105,6 +107,7 @@ def supersedes(claim: Member, known: Member) -> bool:
     return claim.state > known.state
 
 
-def _latest_fields(member: Member) -> tuple[bytes, int, bool, bool, bool]:
+def _latest_fields(member: Member) -> tuple[bytes, int, tuple[bool, ...]]:
     """Return the fields that earlier versions do not know."""
-    return member.compared, member.votes_end, member.relays, member.relays_results, member.has_ceiling
+    abilities = member.relays, member.relays_results, member.has_ceiling, member.agrees_on_epochs
+    return member.compared, member.votes_end, abilities

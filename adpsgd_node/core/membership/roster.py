@@ -88,6 +88,7 @@ class Roster:
             relays=True,
             relays_results=True,
             has_ceiling=True,
+            agrees_on_epochs=True,
         )
         self.report: SelfReport | None = None
         """What this node reports about itself to people."""

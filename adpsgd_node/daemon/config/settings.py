@@ -427,6 +427,10 @@ class TrainerConfig:
     """Let each node compute only a part of the micro-batches of a step, if the script accumulates gradients and the run
     ends sooner that way. It needs `--adascale`, and is the default for an unchanged script under `--auto`. The node
     that starts the run decides for all."""
+    agree_on_epochs: bool | None = None
+    """Let the nodes agree on one model at the end of each epoch, so that all scripts validate and save the same
+    weights, and let the early stopping of a plain loop under `--auto` end the run by a vote. It is the default for an
+    unchanged script under `--auto`. Only for `ad-psgd`. Give all nodes the same value."""
     extra_samples: bool | None = None
     """Whether `--adascale` trains more samples than one machine where the gain is too low. By default it does, but a
     model that is mostly embeddings repeats no sample in a run of at most one epoch. `--extra-samples` lets it repeat
@@ -528,6 +532,9 @@ class NodeConfig:
             raise SettingError("exchange_fraction", self.exchange.exchange_fraction, expected)
         if self.trainer.adascale and self.algorithm is not AlgorithmName.AD_PSGD:
             raise SettingError("adascale", True, f"false, because it needs ad-psgd, not {choice(self.algorithm)}")
+        if self.trainer.agree_on_epochs and self.algorithm is not AlgorithmName.AD_PSGD:
+            expected = f"false, because it needs ad-psgd, not {choice(self.algorithm)}"
+            raise SettingError("agree_on_epochs", True, expected)
         if self.trainer.divide and self.trainer.adascale is False:
             raise SettingError("divide", True, "false, because it needs adascale")
         if self.trainer.adascale and self.trainer.scale_lr:

@@ -17,6 +17,7 @@ SHARED = frozenset(
         "thaw",
         "adascale",
         "divide",
+        "agree_on_epochs",
         "extra_samples",
         "scale_lr",
         "leave_out_outliers",

@@ -224,6 +224,10 @@ class ExchangeIO(ExchangeHost[Undo]):
         """Return whether exchanges have shown that a peer is on the local network."""
         return self._rates.of(peer).local
 
+    def bytes_per_s(self, peer: NodeId) -> float:
+        """Return the speed of the fastest exchange with a peer, in each direction; 0 if there was none."""
+        return self._rates.of(peer).best_bytes_per_s
+
     def peer_dead(self, peer: NodeId) -> None:
         """Break the running exchanges with a member that counts as dead."""
         if (opening := self._opening.pop(peer, None)) is not None:

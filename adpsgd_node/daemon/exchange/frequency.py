@@ -75,6 +75,15 @@ class Frequency:
         interval = self._countdown.interval / self._fraction
         return self._traffic.allowance(interval, local=local, divided=self._meter.controller.divisor > 1)
 
+    def reserve_for_agreements(self, value_bytes: float, elements: int, steps: int) -> bool:
+        """Let agreements take so many bytes for each value in `steps` steps; return whether the budget allows that."""
+        if self._meter is None or not self.chosen:
+            return True
+        return self._traffic.reserve(value_bytes, elements, steps, divided=self._meter.controller.divisor > 1)
+
+    def sent_for_agreement(self, sent_bytes: int) -> None:
+        self._traffic.count(sent_bytes)
+
     def averaged(self, elements: int, bytes_sent: int = 0) -> None:
         """Record an exchange of either role, and choose the interval. elements: number of values in the model."""
         if (meter := self._meter) is None:

@@ -12,6 +12,8 @@ from adpsgd_node.text import byte_count
 
 DISTANT_ADAPTATION = 0.2
 """Part of the way by which one exchange moves the share of those that leave the local network."""
+MOST_RESERVED = 0.5
+"""Part of the budget that agreements on the epochs' models may take."""
 MEASURED_S = 20.0
 MEASURED_STEPS = 10
 """The announced traffic is measured over at least so much time, and so many steps."""
@@ -30,11 +32,13 @@ class Traffic:
         self._began: tuple[float, float] | None = None
         """The time and the node's steps when the present measurement began."""
         self._sent = 0
+        self._reserved = 0.0
+        """The part of the budget that agreements on the epochs' models take from the exchanges."""
         self._announced = False
 
     def value_bytes(self, elements: int) -> float:
         """Return `Situation.value_bytes` for a model of so many values."""
-        return self._distant * bytes_per_value(self._codec, elements)[0]
+        return self._distant * bytes_per_value(self._codec, elements)[0] / (1 - self._reserved)
 
     def allowance(self, interval_steps: float, *, local: bool, divided: bool) -> float:
         """Record that this node starts an exchange, and return the bytes that the exchange may send for each value."""
@@ -44,7 +48,19 @@ class Traffic:
             return math.inf
         if divided and not self.metered:
             return QUARTER.value_bytes
-        return min(QUARTER.value_bytes, BYTE_BUDGET * interval_steps)
+        return min(QUARTER.value_bytes, (1 - self._reserved) * BYTE_BUDGET * interval_steps)
+
+    def reserve(self, value_bytes: float, elements: int, steps: int, *, divided: bool) -> bool:
+        """Take so many bytes for each value from the budget of `steps` steps; return False if that is too much."""
+        has_budget = elements > SMALL_ELEMENTS and (self.metered or not divided)
+        part = self._distant * value_bytes / (BYTE_BUDGET * max(1, steps)) if has_budget else 0.0
+        fits = part <= MOST_RESERVED
+        self._reserved = part if fits else 0.0
+        return fits
+
+    def count(self, sent_bytes: int) -> None:
+        """Add bytes that no exchange has sent to the traffic that is announced."""
+        self._sent += sent_bytes
 
     def sent(self, count: int, now: float, steps: float, elements: int) -> None:
         """Record the bytes of an exchange, and log once what an hour costs if that is well above the budget."""

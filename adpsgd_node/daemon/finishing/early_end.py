@@ -44,6 +44,8 @@ class EarlyEnd:
         """Names of the nodes that have left the run. The membership forgets them after an hour."""
         self._stopping_vote = 0
         """The vote that has stopped this node without ending the run; 0 if there is none."""
+        self._voted_revision: int | None = None
+        """The revision of the target that votes have brought about. It is kept, as the voters soon leave."""
         self._recount: asyncio.TimerHandle | None = None
         self._log = EventLog("run")
 
@@ -51,6 +53,14 @@ class EarlyEnd:
     def stops_here(self) -> bool:
         """Whether this node's script must stop, as most nodes are long dead, and the rest have voted to end the run."""
         return self._stopping_vote == vote_for_revision(self._run_store.state.target.revision)
+
+    @property
+    def has_ended_run(self) -> bool:
+        """Whether the run's present target has replaced one at which most nodes had voted to end the run."""
+        revision = self._run_store.state.target.revision
+        if revision and count_votes(self._membership.swim.live(), (), revision - 1).carried:
+            self._voted_revision = revision
+        return revision == self._voted_revision
 
     def close(self) -> None:
         """Stop the timer."""

@@ -137,6 +137,7 @@ class TrainerHost:
         if model_buffer is not before and node.training.earlier_model_buffer is None and node.training.result is None:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
         model_buffer.header.command = Command.RUN
+        model_buffer.header.agreement.stops_early = 0
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.mostly_embeddings = attach.mostly_embeddings
         node.run.measure(attach.dataset_size)
@@ -175,7 +176,14 @@ class TrainerHost:
             scale_lr=node.config.trainer.scale_lr,
             target_steps=node.config.target.steps or 0,
             target_epochs=int(min(node.config.target.epochs or 0, MAX_TOTAL)),
+            agrees_on_epochs=self._agrees_on_epochs(attach),
         )
+
+    def _agrees_on_epochs(self, attach: Attach) -> bool:
+        config = self._node.config
+        if config.algorithm is not AlgorithmName.AD_PSGD:
+            return False
+        return attach.unchanged if config.trainer.agree_on_epochs is None else config.trainer.agree_on_epochs
 
     def _earlier_frozen_files(self, model_buffer: ModelBuffer, resumed: bool) -> list[Path]:
         """Return the files with this node's earlier frozen parameters: of the script before, else of a checkpoint.
@@ -385,6 +393,7 @@ class TrainerHost:
         if self._node.trainer_state is not TrainerState.NONE or self._node.link is not link:
             return False
         self._stop_watching()
+        self._node.session.script_requests.script_ended(self._node.training.model_buffer)
         self._node.session.samples.script_ended()
         self._node.training.script_ended()
         return True
@@ -455,6 +464,8 @@ class TrainerHost:
         """Process the steps that the trainer has made since the last call, and start what follows from them."""
         node = self._node
         self._process_slots()
+        if node.training.model_buffer is not None:
+            node.session.script_requests.follow(node.training.model_buffer)
         if node.training.result is not None:  # no step counts any more
             self._read_length(stepped=False)
             node.refresh()
@@ -543,10 +554,10 @@ class TrainerHost:
         self._stepped()
         node.training.awaiting_agreement = True
         node.session.samples.leave()
-        node.run_store.stop()
         link, model_buffer = node.link, node.training.model_buffer
         assert link is not None, "only an attached trainer can end its steps"
         assert model_buffer is not None, "only an attached trainer can end its steps"
+        node.run_store.stop(is_early=bool(model_buffer.header.agreement.stops_early))
         model_buffer.reclaim_deltas()
         self._finish_task = node.tasks.start("finish", self._finish(link))
 
@@ -665,6 +676,7 @@ class TrainerHost:
             self._finish_task = None
         self._quiet.plan(())
         node.training.awaiting_agreement = False
+        node.session.script_requests.script_ended(node.training.model_buffer)
         node.session.samples.script_ended()
         node.training.script_ended()
         if link is node.link:

@@ -163,6 +163,10 @@ class ScriptRunner:
             store.repeats_script = is_same if changes is None else not changes.without_resuming().command
         if node.run.state.begun_ms or store.is_finished:
             self._environment[REPEATED_VARIABLE] = "1"
+        if store.is_finished and store.record.stopped_early and not store.repeats_script:
+            changes = await in_thread(partial(experiment.changes, command))
+            if changes and changes.without_resuming():  # the script may have got more patience
+                store.undo_early_stop()
         if not await confirm_finished_with_peers(node):
             return True
         if not store.repeats_script:

@@ -496,7 +496,7 @@ class RunStore:
         if (self._record.open_revision == revision or chosen) and not self.target_reached:
             self._run.note(replace(state, target=Target(revision + 1, state.target.samples)))
         self._closed_revision = self._run.state.target.revision if self._run.state.finished else None
-        self._record = replace(self._record, open_revision=None)
+        self._record = replace(self._record, open_revision=None, stopped_early=False)
         self._reached, self.ended_early = None, False
 
     def _count_from(self, checkpoint: Checkpoint | None) -> None:
@@ -546,6 +546,11 @@ class RunStore:
     def end_here(self) -> None:
         """Lower the run's target to the samples that are already trained, which ends the run on all nodes."""
         self._run.note(self._run.state.with_target(max(1, self.toward_target)))
+
+    def undo_early_stop(self) -> None:
+        """Open a run again that early stopping has finished. The options or the script then give it a target."""
+        self._run.note(self._run.state.with_target(0))
+        self._run.decided = False
 
     def compare_target(self) -> None:
         """Log once that the run's target has changed, or that this node's options ask for a different target.
@@ -660,8 +665,13 @@ class RunStore:
         """Record that the run's present target is reached. A target that is set later does not count as reached."""
         self._reached = self._run.state.target.revision
 
-    def stop(self) -> None:
-        """Record that this node's script has stopped training, whether or not the target is reached."""
+    def stop(self, *, is_early: bool = False) -> None:
+        """Record that this node's script has stopped training, whether or not the target is reached.
+
+        is_early: whether the votes of its early stopping have ended the run; see `undo_early_stop`.
+        """
+        if is_early:
+            self._record = replace(self._record, stopped_early=True)
         if self._reached is None:
             self.reach()
 

@@ -7,8 +7,10 @@ from `baselines`. Strategies whose steps wait for the daemon use `DaemonWait`, w
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
+import time
 from collections.abc import Callable
 
 from adpsgd_node.trainer.device.replica import Replica
@@ -63,6 +65,10 @@ class StepStrategy:
         """Return the seconds spent waiting since the last call, without those in `before_step`."""
         return 0.0
 
+    def without_steps(self) -> contextlib.AbstractContextManager[None]:
+        """Return a block between two steps in which `Replica.flush` works for a sharded model. All ranks enter it."""
+        return contextlib.nullcontext()
+
     def stop(self) -> None:
         """Called when the node stops stepping, to finish or detach. May be called again."""
 
@@ -85,8 +91,14 @@ class DaemonWait:
 
         meanwhile: called whenever `POLL_INTERVAL_MS` have passed without a signal from the daemon.
         """
-        while not condition():
-            if self._poll.poll(POLL_INTERVAL_MS):
+        self.wait_until(condition, math.inf, meanwhile)
+
+    def wait_until(
+        self, condition: Callable[[], bool], deadline: float, meanwhile: Callable[[], object] = lambda: None
+    ) -> None:
+        """Like `wait`, but return at `deadline` at the latest, which is a time of `time.monotonic`."""
+        while not condition() and (left_s := deadline - time.monotonic()) > 0:
+            if self._poll.poll(min(POLL_INTERVAL_MS, 1000 * left_s)):
                 with contextlib.suppress(BlockingIOError):  # read elsewhere already: `condition` decides
                     os.eventfd_read(self._event)
                 continue

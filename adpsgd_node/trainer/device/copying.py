@@ -145,6 +145,10 @@ class CopyingReplica(Replica):
         chunks, values = self._model_buffer.layout.chunks, self._model_buffer.replacement
         self._load(lambda chunk: values[slice(*chunks[chunk])])
 
+    def load_agreed_model(self) -> None:
+        self._check_replaced()
+        self._load(self._model_buffer.live_chunk, without_own=True)
+
     def release(self) -> None:
         """Free the staging memory on the devices. The model's tensors stay as they are."""
         try:
@@ -160,10 +164,15 @@ class CopyingReplica(Replica):
         rows = min(self.rows, sum(map(spans.has, range(len(layout.chunks)))))
         return _Staging(spans, torch.zeros(rows * self._model_buffer.longest, dtype=torch.float32, device=device))
 
-    def _load(self, values_of: Callable[[int], Vector]) -> None:
-        """Set this rank's part of the model to the values that `values_of` returns for each chunk."""
+    def _load(self, values_of: Callable[[int], Vector], *, without_own: bool = False) -> None:
+        """Set this rank's part of the model to the values that `values_of` returns for each chunk.
+
+        without_own: leave out the buffers that each node keeps for itself.
+        """
         for chunk in range(len(self._model_buffer.layout.chunks)):
             spans = [span for staging in self._stagings for span in staging.spans.of([ChunkPlace(chunk, 0, 0)])]
+            if without_own:
+                spans = [span for span in spans if not self._entries[span.ordinal].own]
             if not spans:
                 continue
             stored = torch.from_numpy(values_of(chunk))

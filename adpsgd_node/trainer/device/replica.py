@@ -111,6 +111,10 @@ class Replica(ABC):
         """Overwrite the exchanged tensors with the model buffer's `replacement`. Call it just before `after_step`."""
 
     @abstractmethod
+    def load_agreed_model(self) -> None:
+        """Load `live` after the daemon has called `replace_published`. The node's own buffers stay as they are."""
+
+    @abstractmethod
     def release(self) -> None:
         """Give the model memory of its own, and release the device's resources. May be called at any point."""
 

@@ -99,6 +99,10 @@ class SharedReplica(Replica):
         self._copy_from_model_buffer()
         self._clamp_variances()
 
+    def load_agreed_model(self) -> None:
+        self._copy_from_model_buffer()
+        self._clamp_variances()
+
     def release(self) -> None:
         """Copy the model's tensors out of the model buffer into ordinary memory."""
         for tensor in self._tensors:

@@ -7,9 +7,10 @@ buffer. Both go through *slots*: places in the model buffer that hold one chunk 
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -116,6 +117,10 @@ class FollowingReplica(CopyingReplica):
             ticket.wait()
         self.count_published()
 
+    def load_agreed_model(self) -> None:
+        self.flush()
+        super().load_agreed_model()
+
     def release(self) -> None:
         self._under_way.clear()
         self._leaving.clear()
@@ -134,6 +139,8 @@ class Follow(Group):
         """Saves this rank's part of the optimizer state, given the number of the daemon's request; set by `follow`."""
         self._records = self._drawn = 0
         """`_records` counts the records that this rank has read, and `_drawn` counts the batches."""
+        self._meanwhile: Callable[[], None] | None = None
+        """Called while this rank waits for a decision of rank 0; see `without_steps`."""
         self._read_record()
 
     def before_step(self) -> None:
@@ -180,7 +187,7 @@ class Follow(Group):
         del decide
         draws = self._memory.draws
         while True:
-            self._wait(lambda: draws.written > self._drawn, "draw a batch")
+            self._wait(self._has_draw, "draw a batch")
             item = draws.item(self._drawn).copy()
             self._drawn += 1
             draws.release(self.rank.number, self._drawn)
@@ -197,6 +204,11 @@ class Follow(Group):
             read_record(item[-RECORD_FIELDS:], self.view)
         spans = tuple(range(*span) for span in item[DRAW_HEAD : DRAW_HEAD + 3 * count].reshape(-1, 3).tolist())
         return None if kind < 0 else Batch(Kind(kind), spans, reached)
+
+    def _has_draw(self) -> bool:
+        if self._meanwhile is not None:
+            self._meanwhile()
+        return self._memory.draws.written > self._drawn
 
     def receive_result(self, model: torch.nn.Module) -> Result:
         """Wait until the run's nodes agree, and load the final model from rank 0."""
@@ -215,8 +227,17 @@ class Follow(Group):
             self._replica.load_final_values()
         return result_of(agreed, Path(saved.path) if saved.path else None)
 
+    @contextlib.contextmanager
+    def without_steps(self) -> Iterator[None]:
+        self._meanwhile = self._help_publish
+        try:
+            yield
+        finally:
+            self._meanwhile = None
+        self._help_publish()  # the next record must be that of the next step
+
     def _help_publish(self) -> None:
-        """Publish this rank's part of a sharded model whenever rank 0 publishes its own after the last step."""
+        """Publish this rank's part of a sharded model whenever rank 0 publishes its own without a step."""
         while self.sharded and self._memory.records.written > self._records and self._carry_out_record():
             self._replica.flush()
 

@@ -58,6 +58,7 @@ _FIELDS = (
     "part",
     "divides",
     "unearned",
+    "ended_by_votes",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)

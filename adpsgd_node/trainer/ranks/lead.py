@@ -6,9 +6,10 @@ to add deltas of exchanges. All ranks read the run's state from their *view*, a 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import SupportsFloat
@@ -128,6 +129,14 @@ class Lead(Group):
         self._read_header(0)
         if self.sharded:
             self._replica.tell_others = self._publish_if_room
+
+    @contextlib.contextmanager
+    def without_steps(self) -> Iterator[None]:
+        self._replica.tell_others = self._publish_if_room if self.sharded else None
+        try:
+            yield
+        finally:
+            self._replica.tell_others = None
 
     def close(self) -> None:
         """Publish the last record, from which the other ranks learn whether this node leaves, and disconnect them."""

@@ -74,7 +74,7 @@ REFUSAL_REASON_FULL: RefusalReason
 REFUSAL_REASON_SCHEMA: RefusalReason
 
 class Member(_message.Message):
-    __slots__ = ("name", "boot", "address", "incarnation", "state", "phase", "outbound_only", "suspected_by", "failed", "compared", "votes_end", "relays", "relays_results", "has_ceiling")
+    __slots__ = ("name", "boot", "address", "incarnation", "state", "phase", "outbound_only", "suspected_by", "failed", "compared", "votes_end", "relays", "relays_results", "has_ceiling", "agrees_on_epochs")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -89,6 +89,7 @@ class Member(_message.Message):
     RELAYS_FIELD_NUMBER: _ClassVar[int]
     RELAYS_RESULTS_FIELD_NUMBER: _ClassVar[int]
     HAS_CEILING_FIELD_NUMBER: _ClassVar[int]
+    AGREES_ON_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     name: str
     boot: int
     address: str
@@ -103,7 +104,8 @@ class Member(_message.Message):
     relays: bool
     relays_results: bool
     has_ceiling: bool
-    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., phase: _Optional[_Union[Phase, str]] = ..., outbound_only: bool = ..., suspected_by: _Optional[str] = ..., failed: bool = ..., compared: _Optional[bytes] = ..., votes_end: _Optional[int] = ..., relays: bool = ..., relays_results: bool = ..., has_ceiling: bool = ...) -> None: ...
+    agrees_on_epochs: bool
+    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., phase: _Optional[_Union[Phase, str]] = ..., outbound_only: bool = ..., suspected_by: _Optional[str] = ..., failed: bool = ..., compared: _Optional[bytes] = ..., votes_end: _Optional[int] = ..., relays: bool = ..., relays_results: bool = ..., has_ceiling: bool = ..., agrees_on_epochs: bool = ...) -> None: ...
 
 class ProgressEntry(_message.Message):
     __slots__ = ("name", "boot", "steps", "samples", "extra", "exchanges")

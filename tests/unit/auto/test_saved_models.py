@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import os
 import pickle
@@ -17,6 +18,7 @@ from torch import nn
 from adpsgd_node.auto import saved_models
 from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.kept_files import KeptFiles
+from adpsgd_node.trainer.agreement.requests import AgreedModel
 from adpsgd_node.trainer.reporting import warning
 
 
@@ -26,6 +28,8 @@ class Script:
     def __init__(self) -> None:
         self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
         self.node = SimpleNamespace(step=7, _result=None, _on_agreed=[], progress=SimpleNamespace(fraction=1.0))
+        self.agreement = SimpleNamespace(on_agreed=[], model=None)
+        self.node._loop = SimpleNamespace(agreement=self.agreement)
         self.said: list[str] = []
         self.has_loaded = False
         self.saved.watch(self.node, self.model)
@@ -35,6 +39,15 @@ class Script:
             for agreed in self.node._on_agreed:
                 agreed(self.has_loaded)
         self.node._result = SimpleNamespace(path="/out/model.safetensors", members=members, best=False)
+
+    def agree_on_epoch(self, key: int, saved_differently: str = "") -> None:
+        self.agreement.model = AgreedModel(key, 2, saved_differently)
+        for agreed in self.agreement.on_agreed:
+            agreed(self.agreement.model)
+
+    def train(self) -> None:
+        self.model.weight.data.add_(1)
+        self.node.step, self.agreement.model = self.node.step + 1, None
 
     def end(self, members: int = 2) -> str:
         self.agree(members)
@@ -155,3 +168,36 @@ def test_a_script_that_goes_back_to_its_own_best_weights_is_told(script: Script,
 def test_so_is_a_script_that_loads_them_before_the_nodes_agree(script: Script) -> None:
     script.has_loaded = True
     assert "went into the final averaging" in script.end()
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("is_agreed", [True, False])
+def test_the_agreed_model_of_an_epoch_is_not_called_the_nodes_own(script: Script, way: str, is_agreed: bool) -> None:
+    script.agree_on_epoch(5)
+    if not is_agreed:
+        script.train()
+    WAYS[way](script.model)
+    script.train()
+    assert ("own model" in script.end()) != is_agreed
+
+
+def test_a_script_that_goes_back_to_an_agreed_model_has_no_model_of_its_own(script: Script) -> None:
+    script.agree_on_epoch(5)
+    best = copy.deepcopy(script.model.state_dict())
+    script.train()
+    script.agree()
+    script.model.load_state_dict(best)
+    WAYS["state"](script.model)
+    assert not script.end()
+
+
+@pytest.mark.parametrize(("other", "said"), [("", "on which the nodes have agreed"), ("b", "differs from that on b")])
+def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script, other: str, said: str) -> None:
+    script.saved.missed = SimpleNamespace(gaps=[], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple)
+    script.agree_on_epoch(5)
+    WAYS["state"](script.model)
+    script.train()
+    script.agree_on_epoch(6, other)
+    text = script.end()
+    assert said in text
+    assert text.endswith("The run's last model, which may be worse than the best one, is in /out/model.safetensors")

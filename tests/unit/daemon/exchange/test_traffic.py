@@ -58,3 +58,12 @@ def test_traffic_above_the_budget_is_announced_once(caplog, step_bytes, lines):
         for step in range(100):
             traffic.sent(step_bytes, now=step, steps=step, elements=ELEMENTS)
     assert caplog.text.count("7.2 GB an hour") == caplog.text.count("--metered") == lines
+
+
+def test_agreements_take_at_most_half_of_the_budget_and_the_exchanges_get_the_rest():
+    traffic = Traffic(ExchangeConfig(metered=True))
+    whole = traffic.allowance(1, local=True, divided=False)
+    assert traffic.reserve(4, ELEMENTS, 64, divided=False)
+    assert traffic.allowance(1, local=True, divided=False) == pytest.approx(0.75 * whole)
+    assert not traffic.reserve(4, ELEMENTS, 16, divided=False)
+    assert traffic.allowance(1, local=True, divided=False) == whole

@@ -1,0 +1,58 @@
+"""Encode and decode the messages with which nodes agree on an epoch's model.
+
+The chunks and the trailer of a transfer are those of a fetch (`wire.model`), with the same field numbers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from adpsgd_node.core.epoch_agreement.message import FINAL_ROUND, MAX_CHILDREN, MAX_SILENT, Place, Report
+from adpsgd_node.ids import NodeId, RunId
+from adpsgd_node.wire import limits
+from adpsgd_node.wire.rule import NAME, NODE, NOT_NEGATIVE, TOTAL, Rule, at_most, coder, form, many, one_of, sized
+from adpsgd_node.wire.v1 import agreement_pb2
+
+MAX_REPORT_BYTES = 4096
+"""Largest report, answer or request."""
+
+_REPORT = form(
+    Report,
+    round=at_most(FINAL_ROUND),
+    schema=sized(limits.SCHEMA_BYTES).or_empty(),
+    patience_s=NOT_NEGATIVE,
+    steps=TOTAL,
+    silent=many(NODE, MAX_SILENT),
+)
+_PLACE = form(Place, children=many(NODE, MAX_CHILDREN), steps=TOTAL, saved_differently=NAME.or_empty())
+
+
+@dataclass(frozen=True, slots=True)
+class PassReport:
+    run_id: RunId
+    report: Annotated[Report, _REPORT.inlined()]
+
+
+@dataclass(frozen=True, slots=True)
+class PassAnswer:
+    place: Annotated[Place | None, _PLACE] = None
+    """None if the round has not begun yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class AverageRequest:
+    """The first frame that a node sends to its parent in the tree with this key."""
+
+    run_id: RunId
+    source: NodeId
+    key: int
+
+
+_REQUEST: Rule[AverageRequest] = one_of(
+    "frame", "expected AverageRequest as the first frame", request=form(AverageRequest)
+)
+
+encode_report, decode_report = coder(agreement_pb2.PassReport, form(PassReport), MAX_REPORT_BYTES)
+encode_answer, decode_answer = coder(agreement_pb2.PassAnswer, form(PassAnswer), MAX_REPORT_BYTES)
+encode_request, decode_request = coder(agreement_pb2.AverageFrame, _REQUEST, MAX_REPORT_BYTES)
