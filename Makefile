@@ -100,14 +100,15 @@ programs:
 # TASK=char_lm trains a language model in place of digits. As root each node has a host of its own, else links cannot be
 # cut. AUTHORITY=1 has them prove themselves by certificates, not by the run's key. RANKS=2 gives every second node two
 # ranks, which are killed and stopped, too. SET_BACKS=1: a long sleep, a stop of all nodes and a bad learning rate take the
-# place of the random faults. SLOW_LINKS=1: exchanges are rare and in int4, and --adascale makes outer steps. Progress
+# place of the random faults. SLOW_LINKS=1: exchanges are rare and in int4, and --adascale makes outer steps.
+# AGREEMENTS=1: the scripts train in epochs, and validate the model on which the nodes agree after each. Progress
 # goes to stderr; the last line of stdout is the result as one JSON object.
 NODES ?= 8
 chaos: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m chaos --nodes $(NODES) $(if $(MINUTES),--minutes $(MINUTES)) \
 	  $(if $(FAULTS),--faults $(FAULTS)) $(if $(TASK),--task $(TASK)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(AUTHORITY),--authority) $(if $(RANKS),--ranks $(RANKS)) $(if $(SET_BACKS),--set-backs) \
-	  $(if $(SLOW_LINKS),--slow-links)
+	  $(if $(SLOW_LINKS),--slow-links) $(if $(AGREEMENTS),--agreements)
 
 # Send a node a million wrong messages while it trains; then feed damaged texts to every parser and odd vectors to the
 # compiled arithmetic for MINUTES. SANITIZE=1 does the second part alone, in a process whose compiled code ends it at the

@@ -29,6 +29,7 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=1, help="processes of every second node's script; 1")
     parser.add_argument("--set-backs", action="store_true", help="long sleep, a stop of all nodes and a bad rate")
     parser.add_argument("--slow-links", action="store_true", help="rare exchanges in int4, with --adascale")
+    parser.add_argument("--agreements", action="store_true", help="agree on each epoch's model, and validate it")
     options = parser.parse_args()
     configure_grpc()
     from chaos.fault import TooManyFaultsError
@@ -48,6 +49,7 @@ def main() -> None:
             ranks=options.ranks,
             set_backs=options.set_backs,
             slow_links=options.slow_links,
+            agreements=options.agreements,
         )
     except ValueError as error:
         parser.error(str(error))

@@ -129,7 +129,7 @@ class Cluster:
         files = [f"--pace={self._pace}", f"--losses={folder / LOSS_FILE}", f"--slow-steps={folder / SLOW_STEPS_FILE}"]
         sharded = host in self.plan.ranked[:1]
         task = [f"--task={self.plan.task.value}", f"--seed={self.plan.seed}", f"--batch-size={self.plan.batch_size}"]
-        files += [f"--hold={self.hold}"] * self.plan.set_backs
+        files += [f"--hold={self.hold}"] * self.plan.set_backs + ["--passes"] * self.plan.agreements
         return [str(TRAINER), *files, *task, *["--steady"] * self.plan.steady, *["--sharded"] * sharded]
 
     def _options(self, host: int) -> list[str]:
@@ -151,6 +151,7 @@ class Cluster:
         if host in self.plan.ranked:
             options["ranks"] = str(self.plan.ranks)
         flags = ["--leave-out-outliers"] * self.plan.set_backs + ["--adascale"] * self.plan.slow_links
+        flags += ["--agree-on-epochs"] * self.plan.agreements
         return [f"--{key}={value}" for key, value in options.items()] + flags
 
     async def start_all(self, limit_s: float) -> None:

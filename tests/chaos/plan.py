@@ -66,6 +66,8 @@ class ChaosPlan:
     """In place of random faults: long sleep, a stop of all nodes and a bad rate, while samples are assigned."""
     slow_links: bool = False
     """Rare exchanges in int4 over emulated slow links, with `--adascale`, so that the nodes make outer steps."""
+    agreements: bool = False
+    """Train in passes over a loader, and validate the model on which the nodes agree after each."""
     steady: bool = False
     """Keep the learning rate constant and the images noisy, so that the distance between nodes stays the same."""
     steps_per_s: float = 4.0
@@ -84,6 +86,8 @@ class ChaosPlan:
             raise ValueError(f"FAULTS={self.faults}: give 0 or more")
         if self.ranks > 1 and (self.faults is not None or self.task is not TaskName.DIGITS):
             raise ValueError(f"RANKS={self.ranks}: leave out FAULTS and TASK, which are for nodes with one process")
+        if self.agreements and (self.set_backs or self.task is not TaskName.DIGITS):
+            raise ValueError("AGREEMENTS=1: leave out SET_BACKS and TASK")
         if self.slow_links and self.set_backs:
             raise ValueError("SLOW_LINKS=1: leave out SET_BACKS")
         if self.set_backs and (self.faults is not None or self.ranks > 1 or self.task is not TaskName.DIGITS):

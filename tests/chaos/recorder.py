@@ -2,7 +2,8 @@
 
 Production code does not know about it: methods are wrapped when the node's process starts. If one of them does not
 exist, the installation fails, so a change of the engine cannot silently disable the ledger. A delta that reaches the
-received deltas is reported as an error unless it belongs to an exchange, a copied model or an outer step.
+received deltas is reported as an error unless it belongs to an exchange, a copied model, an outer step or
+an agreed model.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ COPIED = NodeId("(copied)", 0)
 """In the ledger, a model that replaces a stale one comes from this life, which is gone."""
 OUTER = NodeId("(outer steps)", 0)
 """The same for outer steps, which change the sum of all models as the optimizer's steps do."""
+AGREED = NodeId("(agreed models)", 0)
+"""The same for a node's differences from agreed models. Each must leave the model with its deltas as it was."""
+ROUNDING = 1e-4
+"""Relative change of a chunk that the rounding of such a difference may cause; see `REBASE_NORM_RATIO`."""
 
 
 class Recorder:
@@ -50,7 +55,7 @@ class Recorder:
         self.model_buffer: ModelBuffer | None = None
         self.model_buffers = 0
         """How many model buffers this life has had; the content of an earlier one is lost, as after a restart."""
-        self.outer_steps = 0
+        self.outer_steps = self.agreements = 0
         self.outcomes: Counter[str] = Counter()
         self.reconciled: Counter[str] = Counter()
         self.defects: list[str] = []
@@ -126,6 +131,7 @@ class Recorder:
             "model_buffers": self.model_buffers,
             "norm": norm,
             "outer_steps": self.outer_steps,
+            "agreements": self.agreements,
             "outcomes": dict(self.outcomes),
             "settled": dict(self.reconciled),
             "unsettled": [[peer.name, peer.boot] for peer in self.unreconciled()],
@@ -165,6 +171,7 @@ class _Recording:
             (Response, "_merge", self._attributed(Response._merge, lambda self, *_: self.exchange.key.initiator)),
             (ExchangeIO, "revert", self._attributed(ExchangeIO.revert, lambda _, key, *__: key.initiator)),
             (Renewal, "_store", self._attributed(Renewal._store, lambda *_: COPIED)),
+            (ModelBuffer, "replace_published", self._replace(ModelBuffer.replace_published)),
         ]
         patches = [mock.patch.object(owner, name, wrapper) for owner, name, wrapper in replacements]
         for patch in patches:
@@ -241,6 +248,20 @@ class _Recording:
             original(model_buffer, slot)
 
         return take
+
+    def _replace(self, original: Callable[..., None]) -> Callable[..., None]:
+        attributed = self._attributed(original, lambda *_: AGREED)
+
+        def replace_published(model_buffer: ModelBuffer, chunk: int, values: Delta) -> None:
+            before = model_buffer.read_view(chunk, np.empty_like(values)).copy()
+            attributed(model_buffer, chunk, values)
+            change = np.linalg.norm(model_buffer.read_view(chunk, np.empty_like(values)) - before)
+            recorder = self._recorders[id(model_buffer)]
+            recorder.agreements += chunk == 0
+            if not change <= ROUNDING * np.linalg.norm(before):
+                recorder.defects.append(f"an agreed model has changed chunk {chunk} by {change:.2e}")
+
+        return replace_published
 
     def _attributed(self, original: Callable[..., Any], peer_of: Callable[..., NodeId]) -> Callable[..., Any]:
         """Attribute what the call writes to `received` to its peer. Such calls never wait, so they cannot overlap."""

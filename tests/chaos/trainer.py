@@ -38,6 +38,8 @@ run must not finish before they end."""
 SLOW_STEP_S = 1.0
 EVEN_S = 0.5
 """Pause in a run with set-backs: an outlier is found after a number of steps."""
+PASS_REPEATS = 4
+"""An epoch of `passes` has each image so many times. A shorter one would be too short for an agreement."""
 
 
 class Pace:
@@ -76,6 +78,14 @@ def assigned(node: adpsgd_node.Node, size: int, batch_size: int, path: Path) -> 
                 yield rows
 
 
+def passes(node: adpsgd_node.Node, task: Digits, batch_size: int) -> Iterator[torch.Tensor]:
+    """Yield the indices of each batch of pass after pass, and validate in between."""
+    loader = node.loader(DataLoader(range(PASS_REPEATS * task.dataset_size), batch_size, shuffle=True))
+    while True:
+        yield from (rows % task.dataset_size for rows in loader)
+        task.held_out_loss()
+
+
 def shard(model: nn.Module, ranks: int) -> None:
     """Divide the model among the ranks."""
     from torch.distributed.device_mesh import init_device_mesh
@@ -97,6 +107,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, required=True)
     parser.add_argument("--sharded", action="store_true", help="shard the model among the ranks")
     parser.add_argument("--hold", type=Path, help="train assigned samples; with rate 0 while this file exists")
+    parser.add_argument("--passes", action="store_true", help="train in passes over a loader, and validate after each")
     parser.add_argument("--times", type=float, default=1.0, help="factor of the learning rate")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -112,16 +123,20 @@ def main() -> None:
     pace = Pace(options.pace)
     # One line per step, not on the disk that fills up; of several ranks, only the first one's.
     losses = (Path(os.devnull) if rank else options.losses).open("a", buffering=1)
+    epoch_size = task.dataset_size * (PASS_REPEATS if options.passes else 1)
     with (
         losses,
-        adpsgd_node.join(model, optimizer, batch_size=options.batch_size, dataset_size=task.dataset_size) as node,
+        adpsgd_node.join(model, optimizer, batch_size=options.batch_size, dataset_size=epoch_size) as node,
     ):
         parallel = DistributedDataParallel(model) if ranks > 1 and not options.sharded else model
         task.begin(zlib.crc32(f"{node.name} {time.time_ns()}".encode()))  # each life uses another order of the data
         if options.hold:
             assert isinstance(task, Digits)
             task.train_on(assigned(node, task.dataset_size, options.batch_size, options.losses.with_name(ROWS_FILE)))
+        batches = passes(node, task, options.batch_size) if options.passes else None
         while not node.should_stop:
+            if batches is not None:  # before the step's time begins, as a node may wait between two epochs
+                task.train_on(iter([next(batches)]))
             holds = options.hold is not None and options.hold.exists()
             began_s = time.monotonic()
             fraction = node.progress.samples / max(1, node.progress.target_samples or 1)
@@ -138,7 +153,7 @@ def main() -> None:
             if holds and isinstance(task, Digits):
                 with options.losses.with_name(HELD_OUT_FILE).open("a") as file:
                     file.write(f"{task.held_out_loss()}\n")
-            pause_s = pace.pause_s(fraction)
+            pause_s = 0.0 if adpsgd_node.epoch_is_skipped() else pace.pause_s(fraction)
             time.sleep(min(pause_s, EVEN_S) if options.hold else pause_s)  # so that the run lasts as long as its faults
         node.finish()
         accuracy, test_loss = task.evaluate()

@@ -149,6 +149,7 @@ def judge(cluster: Cluster, findings: Findings, counts: Counter[str]) -> dict[st
         "exchanges": _sum(reports, "outcomes"),
         "settled": _sum(reports, "settled"),
         "outer_steps": sum(life.report().get("outer_steps", 0) for life in cluster.all_lives),
+        "agreements": sum(life.report().get("agreements", 0) for life in cluster.all_lives),
     }
     _note(cluster, findings, result, distance)
     return result
@@ -168,6 +169,10 @@ def _note(cluster: Cluster, findings: Findings, result: dict[str, Any], distance
         (
             bool(result["outer_steps"]) != cluster.plan.slow_links,
             lambda: f"{result['outer_steps']} outer steps, which belong to a run with slow links and to no other",
+        ),
+        (
+            bool(result["agreements"]) != cluster.plan.agreements,
+            lambda: f"{result['agreements']} agreed models, which belong to a run with agreements and to no other",
         ),
         (findings.views != 1, lambda: f"{findings.views} views of the membership after the last fault"),
         (findings.converge_s is None, lambda: "no common view in time after the last fault"),
