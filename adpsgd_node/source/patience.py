@@ -82,5 +82,6 @@ def _tested_in(branch: ast.If | None) -> Names:
 
 def _only_reads_clock(code: Code, patience: Collection[str]) -> bool:
     """Return whether a function reads a clock, and nothing of the patience."""
-    names = names_in(function) if (function := function_at(code.code)) is not None else Names()
+    function = function_at(code.code)
+    names = Names() if function is None else names_in(function)
     return bool(names & CLOCKS) and names.isdisjoint(set(patience) - {code.called_as})

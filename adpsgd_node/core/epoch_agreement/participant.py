@@ -137,7 +137,7 @@ class Participant:
             case Unanswered(call):
                 return self._try_next(call.coordinator, now) if self._is_current(call) else []
             case Averaged(key, has_mean):
-                place = self._attempt and self._attempt.place
+                place = None if self._attempt is None else self._attempt.place
                 if place is None or place.key != key:
                     return []
                 return self._conclude(Outcome.AGREED if has_mean else Outcome.FAILED, now)
