@@ -70,7 +70,7 @@ class Updates:
 
     def __init__(self, statements: Sequence[ast.stmt], file: str) -> None:
         nodes = list(walk(statements))
-        self.names = [(name, one.lineno) for one in nodes if (name := _name(one))]
+        self.names = [(name, one.lineno) for one in nodes if (name := name_of(one))]
         """All names in the statements, each with its line."""
         self.calls: list[ast.Call] = [one for one in nodes if isinstance(one, ast.Call)]
         self.ranked = _ranked(nodes)
@@ -82,7 +82,7 @@ class Updates:
         self._file = file
         indices = {name for one in nodes if isinstance(one, ast.For) for name in names_in(one.target)}
         simple = [one for one in nodes if isinstance(one, ast.Assign | ast.AugAssign | ast.AnnAssign | ast.Expr)]
-        self._sums = indices | {_name(found[0]) for one in simple if (found := incremented(one))}
+        self._sums = indices | {name_of(found[0]) for one in simple if (found := incremented(one))}
         """The variables that the statements count up or add to."""
         assigned = {variable_of(target)[0] for one in simple if not incremented(one) for target, *_ in _changes(one)}
         assigned |= {one.target.id for one in nodes if isinstance(one, ast.NamedExpr)}
@@ -96,7 +96,7 @@ class Updates:
                 case ast.Assign([ast.Name(flag)], value):
                     self._flags[flag] = self._flags.get(flag, Names()) | names_in(value)
                 case ast.Name(ctx=ast.Load()) | ast.Attribute(ctx=ast.Load()) | ast.Subscript(ctx=ast.Load()):
-                    self._first_reads.setdefault(_name(node), node.lineno)
+                    self._first_reads.setdefault(name_of(node), node.lineno)
         self._read(statements, Names(), None)
 
     def tested(self, test: ast.expr) -> Names:
@@ -145,7 +145,7 @@ class Updates:
         is_chosen = (is_compared and bool(sources & conditions)) or is_replaced
         keeps_best = (is_extreme or is_chosen) and not count and name not in self._sums
         is_arithmetic = isinstance(getattr(value, "body", value), ast.BinOp) and name in read
-        if how is How.ASSIGN and _name(target) != name:
+        if how is How.ASSIGN and name_of(target) != name:
             how = How.SET_ITEM
         elif how is How.ASSIGN and name in read:
             how = How.REMOVE if any(isinstance(one, ast.Slice) for one in parts) else How.ACCUMULATE
@@ -210,12 +210,13 @@ def _pairs(target: ast.expr, value: ast.expr) -> Iterator[tuple[ast.expr, ast.ex
 def _count(node: ast.AST, name: str) -> int:
     """Return 1 or -1 if an expression adds a constant to this variable or subtracts one; else 0."""
     match node:
-        case ast.BinOp(left, ast.Add() | ast.Sub() as sign, ast.Constant(int())) if _name(left) == name:
+        case ast.BinOp(left, ast.Add() | ast.Sub() as sign, ast.Constant(int())) if name_of(left) == name:
             return 1 if isinstance(sign, ast.Add) else -1
     return 0
 
 
-def _name(node: ast.AST) -> str:
+def name_of(node: ast.AST) -> str:
+    """Return the name of a variable, an attribute or a key; empty for any other node."""
     match node:
         case ast.Name(name) | ast.Attribute(_, name) | ast.Subscript(_, ast.Constant(str(name))):
             return name
@@ -224,14 +225,14 @@ def _name(node: ast.AST) -> str:
 
 def variable_of(node: ast.expr) -> tuple[str, str]:
     """Return the name and the owner of a variable; for `history[epoch]`, those of `history`. See `Update`."""
-    while isinstance(node, ast.Subscript) and not _name(node):
+    while isinstance(node, ast.Subscript) and not name_of(node):
         node = node.value
-    return _name(node), (_name(node.value) or "?") if isinstance(node, ast.Attribute | ast.Subscript) else ""
+    return name_of(node), (name_of(node.value) or "?") if isinstance(node, ast.Attribute | ast.Subscript) else ""
 
 
 def names_in(node: ast.AST) -> Names:
     """Return the names of all variables and functions in an expression."""
-    return Names(map(_name, ast.walk(node))) - {"", "self"}
+    return Names(map(name_of, ast.walk(node))) - {"", "self"}
 
 
 def _compared(nodes: Sequence[ast.AST]) -> Names:
@@ -241,7 +242,7 @@ def _compared(nodes: Sequence[ast.AST]) -> Names:
         calls = [one for one in ast.walk(test) if isinstance(one, ast.Call)]
         if isinstance(test.ops[0], _ORDERS) or _EXTREMES.intersection(map(called_name, calls)):
             counted = {part for call in calls if called_name(call) == "len" for part in ast.walk(call)}
-            found |= {_name(one) for one in ast.walk(test) if one not in counted}
+            found |= {name_of(one) for one in ast.walk(test) if one not in counted}
     return Names(found)
 
 
@@ -252,7 +253,7 @@ def _ranked(nodes: Sequence[ast.AST]) -> Names:
     """
     tests = [one for one in nodes if isinstance(one, ast.Compare)]
     tested = Names().union(*map(names_in, tests))
-    values = [one.value for one in nodes if isinstance(one, ast.Assign) and _name(one.targets[0]) in tested]
+    values = [one.value for one in nodes if isinstance(one, ast.Assign) and name_of(one.targets[0]) in tested]
     containers: list[ast.expr] = []
     for node in walk([*tests, *values]):
         if isinstance(node, ast.Call) and called_name(node) in _EXTREMES:
@@ -291,4 +292,4 @@ def compared_in(file: str) -> Names:
 @functools.cache
 def cleared_in(file: str) -> Names:
     """Return the names of the containers that any function of a file clears."""
-    return Names(_name(one.value) for one in nodes_of(file) if isinstance(one, ast.Attribute) and one.attr == "clear")
+    return Names(name_of(one.value) for one in nodes_of(file) if isinstance(one, ast.Attribute) and one.attr == "clear")
