@@ -97,4 +97,6 @@ def example_evidence() -> Evidence:
         processors=0.25,
         auto=True,
         unreached=("n9 at 10.0.0.9:7400",),
+        summary=("  model:   net (Sequential), trained by optimizer (SGD)",),
+        stays_outside=True,
     )

@@ -49,7 +49,7 @@ FOREIGN_NAMES = {
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
     *("update_bn", "safetensors_support", "unflatten_tensor_state_dict", "resume_from_checkpoint", "load_state"),
-    *("ReadOnlyMany", "ReadWriteMany"),
+    *("ReadOnlyMany", "ReadWriteMany", "OptimWrapper"),
 }
 """Names of Kubernetes, Slurm, Linux, wandb, PyTorch, its libraries and GPU providers that our source lacks."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
@@ -93,6 +93,8 @@ def _unknown(page: str, text: str) -> Iterator[str]:
 
 
 def _unknown_in_commands(line: str) -> Iterator[str]:
+    if line.startswith("adpsgd-node --auto: "):  # a message, and no command
+        return
     for found in re.finditer(r"(?:^|[\s(]|bin/)adpsgd-node (.*)|docker run .*?adpsgd-node:\S+ (.*)", line):
         yield from _unknown_in_words(_words(found[1] or found[2]))
     for found in re.finditer(r"(?:^|\s)make ((?:[a-z][\w-]* ?)+)", line):
@@ -269,6 +271,10 @@ def _source_words() -> frozenset[str]:
 
 @cache
 def _literals() -> frozenset[str]:
-    """Return the options of benchmarks and example tasks."""
-    scripts = [*ROOT.glob("benchmarks/**/*.py"), *ROOT.glob("adpsgd_node/tasks/*.py")]
+    """Return the options of benchmarks, example tasks and the oracle."""
+    scripts = [
+        *ROOT.glob("benchmarks/**/*.py"),
+        *ROOT.glob("adpsgd_node/tasks/*.py"),
+        ROOT / "tests/oracle/__main__.py",
+    ]
     return frozenset(flag for path in scripts for flag in re.findall(r'"(--[a-z][\w-]*)"', path.read_text()))
