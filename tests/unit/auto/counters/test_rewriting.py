@@ -47,6 +47,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(SourceFileLoader, "get_code", SourceFileLoader.get_code, raising=False)
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
+    site.SITES.clear()  # other tests of this process may have rewritten code
 
     def load(source: str | bytes, *counter: str, folder: str = "project") -> types.ModuleType:
         (path := tmp_path / folder / "counting.py").parent.mkdir(exist_ok=True)

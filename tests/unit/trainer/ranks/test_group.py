@@ -40,6 +40,7 @@ def ranks(check: Any = lambda: None) -> tuple[Lead, list[Follow]]:
     others = [bare(Follow, number) for number in range(1, RANKS)]
     for other in others:
         other._records = other._drawn = 0
+        other._meanwhile = None
     return lead, others
 
 
