@@ -13,7 +13,10 @@ from dataclasses import dataclass
 FREE_S = 5.0
 SHARE = 0.05
 PLANNED_ROUNDS = 20
-"""Rounds for which the credit must last if each costs more than an epoch earns. Most scripts end or stop by then."""
+"""Rounds for which the credit must last if the link is too slow for what an epoch earns. Most scripts end by then.
+
+A cost that was only measured counts for the next round alone, as a machine that is busy for a while also raises it.
+"""
 PATIENCE_PART, LIMIT_PART = 0.5, 0.8
 """Parts of the credit beyond a round's usual cost: for the wait for other nodes, and for the whole round."""
 TRANSFER_FACTOR, TRANSFER_SLACK_S = 3.0, 2.0
@@ -71,12 +74,11 @@ class WaitBudget:
         """
         measured_s = min(self._costs_s) if len(self._costs_s) == MEASURED_ROUNDS else 0.0
         cost_s = self.cost_s = max(link_s, measured_s)
-        deficit_s = max(0.0, cost_s - self.income_s)
         spare_s = self.credit_s - cost_s
         if self.is_suspended:
-            self.is_suspended = deficit_s > 0 or spare_s < FREE_S / 2
+            self.is_suspended = cost_s > self.income_s or spare_s < FREE_S / 2
         else:
-            self.is_suspended = spare_s <= deficit_s * min(rounds_left, PLANNED_ROUNDS)
+            self.is_suspended = spare_s <= max(0.0, link_s - self.income_s) * min(rounds_left, PLANNED_ROUNDS)
         if self.is_suspended:
             return None
         patience_s = min(PATIENCE_PART * spare_s, self.longest_patience_s)

@@ -153,6 +153,7 @@ class Participant:
     def _arrive(self, arrived: Arrived, now: float) -> list[Effect]:
         earlier = self._conclude(Outcome.MISSED, now)
         self._attempt = _Attempt(now, arrived.allowance, now + arrived.allowance.limit_s)
+        self._change(silent=())  # the coordinator may only have been busy, and the other nodes then report to it
         self._change(
             round=arrived.round, schema=arrived.schema, has_arrived=True, steps=arrived.steps, saved=arrived.saved
         )

@@ -60,3 +60,12 @@ def test_a_silent_coordinator_is_passed_over_until_the_next_pass():
     assert (second.coordinator, second.report.silent) == (B, (A,))
     *_, third = participant.handle(PassChanged(2, b"s"), 2.0)
     assert (third.coordinator, third.report.silent) == (A, ())
+
+
+def test_a_coordinator_that_was_silent_during_the_pass_is_asked_again_at_its_end():
+    participant, _ = arrived()
+    *_, call = participant.handle(PassChanged(2, b"s"), 1.0)
+    participant.handle(Unanswered(call), 2.2)
+    allowance = Allowance(patience_s=2.0, transfer_s=3.0, limit_s=4.0)
+    (again,) = participant.handle(Arrived(round=2, schema=b"s", allowance=allowance), 9.0)
+    assert (again.coordinator, again.report.silent) == (A, ())

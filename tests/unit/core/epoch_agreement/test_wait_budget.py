@@ -47,3 +47,16 @@ def test_a_node_tries_again_once_its_link_is_fast():
     budget = WaitBudget()
     assert not any(tries(budget, 5, 10.0, 2.0))
     assert all(tries(budget, 5, 10.0, 0.1))
+
+
+@pytest.mark.parametrize(("busy_passes", "goes_on"), [(6, True), (40, False)])
+def test_a_busy_machine_ends_the_agreements_only_once_the_credit_is_used_up(busy_passes, goes_on):
+    budget, tried = WaitBudget(), []
+    for passes in range(40):
+        budget.trained(5.0)
+        tried.append(budget.allow(0.001) is not None)
+        if tried[-1]:
+            cost_s = 0.6 if passes < busy_passes else 0.02
+            budget.spent(cost_s, cost_s)
+    assert all(tried) == goes_on
+    assert budget.credit_s >= 0
