@@ -20,6 +20,8 @@ class EpochModels:
     def __init__(self, loop: Loop, model: nn.Module) -> None:
         self.saved_differently = ""
         """Name of a node whose script has kept other models in its files; empty if none is known."""
+        self.alike_nodes = 0
+        """Number of nodes whose scripts are known to have kept the same models, with this one; else 0."""
         self._loop, self._model = loop, model
         self._agreed = deque[tuple[int, AgreedWeights]](maxlen=MAX_MODELS)
         loop.agreement.on_agreed.append(self._note)
@@ -40,4 +42,5 @@ class EpochModels:
 
     def _note(self, agreed: AgreedModel) -> None:
         self.saved_differently = agreed.saved_differently
+        self.alike_nodes = agreed.nodes if agreed.is_final and not agreed.saved_differently else 0
         self._agreed.append((agreed.key, AgreedWeights(self._model)))

@@ -129,7 +129,8 @@ class SavedModels:
 
         if (node := self._node) is None or (result := final_result(node)) is None:
             return
-        if succeeded and not result.best:  # else the run has kept the best model of all nodes
+        # With `result.best`, the run has kept the best model of all nodes.
+        if succeeded and not result.best and not self._has_best_of_all_epochs(node, result.members):
             self._warn_of_missed_epochs(node)
         if result.members < 2:
             return
@@ -181,6 +182,16 @@ class SavedModels:
             inform(f"{best} differs from that on {other}: compare their validation results. {where}")
         elif all(save.key for save in saves):
             inform(f"{best} is a model on which the nodes have agreed. {where}")
+
+    def _has_best_of_all_epochs(self, node: Node, members: int) -> bool:
+        """Return whether a script that has had this one's missed epochs has kept the same agreed model as its best."""
+        from adpsgd_node.trainer.node import announced_epochs
+
+        if self.missed is None or self._epochs is None or self._epochs.alike_nodes != members:
+            return False
+        saves, gaps = self._best_saves(), self.missed.gaps
+        has_witness = any(span.covered(gaps) == sum(map(len, gaps)) for span in announced_epochs(node, of_members=True))
+        return has_witness and bool(saves) and all(save.key for save in saves)
 
     def _warn_of_missed_epochs(self, node: Node) -> None:
         """Warn if the script has chosen a best model without some epochs. The nodes that had these may have left."""

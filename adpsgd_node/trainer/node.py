@@ -884,9 +884,14 @@ def announce_epochs(node: Node, first: int, end: int) -> None:
             node._connection.link.send(EpochsHad(first, end))
 
 
-def announced_epochs(node: Node) -> tuple[EpochSpan, ...]:
-    """Return the epochs that the scripts of some nodes have had; nothing before the nodes have agreed."""
-    return () if node._agreed is None else node._agreed.had
+def announced_epochs(node: Node, *, of_members: bool = False) -> tuple[EpochSpan, ...]:
+    """Return the epochs that the scripts of some nodes have had; nothing before the nodes have agreed.
+
+    of_members: only those of the nodes that have finished together with this one.
+    """
+    if node._agreed is None:
+        return ()
+    return node._agreed.had_by_members if of_members else node._agreed.had
 
 
 def add_remark(node: Node, remark: str) -> None:

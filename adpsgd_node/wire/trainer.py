@@ -295,6 +295,8 @@ class Agreed:
     """The final model's file if that was written before this script started, and must stay as it is; else empty."""
     had: Annotated[tuple[EpochSpan, ...], EPOCH_SPANS] = ()
     """See `RunState.had`."""
+    had_by_members: Annotated[tuple[EpochSpan, ...], EPOCH_SPANS] = ()
+    """Those of these spans whose nodes take part in this final averaging."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,8 @@ class FinalConsensus:
                 "this node could not average its final model with any other node, so this node writes its own model, "
                 "which can be used; the models that other nodes write may differ"
             )
-        totals = self._swim.progress.totals()
+        totals, had = self._swim.progress.totals(), self._swim.run.state.had
+        names = {member.name for member in self._swim.live() if member.phase in HOLDING}
         self.agreed = Agreed(
             consensus_distance=bound,
             steps_total=totals.steps,
@@ -122,7 +123,8 @@ class FinalConsensus:
             members=members,
             apart=apart,
             best="" if apart or self._leaving() else best,
-            had=self._swim.run.state.had,
+            had=had,
+            had_by_members=tuple(span for span in had if span.node in names),
         )
         return self.agreed
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from adpsgd_node.core.epoch_agreement.budget import SHARE, Allowance, WaitBudget
-from adpsgd_node.core.epoch_agreement.message import NO_ROUND
+from adpsgd_node.core.epoch_agreement.message import FINAL_ROUND, NO_ROUND
 from adpsgd_node.core.epoch_agreement.participant import Outcome
 from adpsgd_node.model_buffer.agreement_table import Refusal, Stage
 from adpsgd_node.model_buffer.header import Header
@@ -32,6 +32,8 @@ class AgreedModel:
     nodes: int
     saved_differently: str = ""
     """See `Place.saved_differently`."""
+    is_final: bool = False
+    """Whether this is the final round's model. Only that round compares what the scripts have saved."""
 
 
 class Requests:
@@ -85,7 +87,7 @@ class Requests:
         self._others_s = table.waited_s
         if table.outcome != Outcome.AGREED or self._header.leaving:
             return None
-        return AgreedModel(table.key, table.nodes, table.saved_differently.decode())
+        return AgreedModel(table.key, table.nodes, table.saved_differently.decode(), number == FINAL_ROUND)
 
     def take(self, load: Callable[[], None]) -> None:
         """Let the daemon put the agreed model in place of the published one, and `load` that into the script's model.

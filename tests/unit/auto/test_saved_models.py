@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.auto import saved_models
+from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.trainer.agreement.requests import AgreedModel
@@ -40,8 +41,8 @@ class Script:
                 agreed(self.has_loaded)
         self.node._result = SimpleNamespace(path="/out/model.safetensors", members=members, best=False)
 
-    def agree_on_epoch(self, key: int, saved_differently: str = "") -> None:
-        self.agreement.model = AgreedModel(key, 2, saved_differently)
+    def agree_on_epoch(self, key: int, saved_differently: str = "", *, is_final: bool = False) -> None:
+        self.agreement.model = AgreedModel(key, 2, saved_differently, is_final)
         for agreed in self.agreement.on_agreed:
             agreed(self.agreement.model)
 
@@ -201,3 +202,21 @@ def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script,
     text = script.end()
     assert said in text
     assert text.endswith("The run's last model, which may be worse than the best one, is in /out/model.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("had", "other", "is_final", "warns"),
+    [(0, "", True, False), (1, "", True, True), (0, "b", True, True), (0, "", False, True)],
+)
+def test_missed_epochs_do_no_harm_if_a_node_that_has_had_them_keeps_the_same_best_model(
+    script: Script, had: int, other: str, is_final: bool, warns: bool
+) -> None:
+    script.saved.missed = SimpleNamespace(
+        gaps=[range(2)], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple, warning=lambda *_: "missed"
+    )
+    script.node.name, script.node._agreed = "a", SimpleNamespace(had=(), had_by_members=[EpochSpan(had, 9, "b")])
+    script.agree_on_epoch(5)
+    WAYS["state"](script.model)
+    script.train()
+    script.agree_on_epoch(6, other, is_final=is_final)
+    assert ("warning: missed" in script.end()) == warns
