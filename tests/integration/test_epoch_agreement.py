@@ -162,7 +162,7 @@ async def test_each_validated_model_is_the_same_bit_for_bit_also_the_last(nodes:
 @pytest.mark.slow
 async def test_nodes_agree_after_a_pass_that_never_asks_for_its_end(nodes: Nodes) -> None:
     taken = "    batches = iter(loader)\n    for index in range(len(loader)): step(next(batches))"
-    group = await together(nodes, OPTIMIZER + EPOCHS.replace("    train()", taken), "ab", "--counter=index")
+    group = await together(nodes, OPTIMIZER + EPOCHS.replace("    train()", taken))
     await ended(group)
     assert_alike(group, "seen")
 
@@ -335,3 +335,19 @@ async def test_nodes_agree_without_one_that_is_frozen_even_if_it_coordinates(nod
     frozen.signal(signal.SIGCONT)
     (nodes.folder / "thawed").touch()
     await ended(group)
+
+
+@pytest.mark.slow
+async def test_a_late_node_with_the_same_best_model_as_the_first_gets_no_warning(nodes: Nodes) -> None:
+    gate = "    if epoch == 1: open('../alone', 'w').close(); wait_for('joined-b')\n    loss ="
+    loop = STOPPING.format(loss="abs(epoch - 5.0)", test="waited >= 2").replace("    loss =", gate)
+    (script := nodes.folder / "train.py").write_text(START + OPTIMIZER + loop)
+    (nodes.folder / "all-have-joined").touch()
+    first = nodes.start("a", "--auto", script=[str(script), "a", str(nodes.folder), "2"])
+    await first.until((nodes.folder / "alone").exists, "two epochs", 180)
+    seeds = [(await first.up()).self_member.address]
+    late = nodes.start("b", "--auto", script=[str(script), "b", str(nodes.folder), "2"], seeds=seeds)
+    await ended([first, late])
+    assert_alike([first, late], "kept")
+    assert "skips epochs 0" in late.text()
+    assert not warnings_of(late)

@@ -77,7 +77,7 @@ class EpochLoop:
             for wrappers, (file, line) in enumerate(self._reading)
             for depth, one in enumerate(stack.loops)
             # An outermost loop over a wrapper may as well be one over an endless stream.
-            if one.running.scope.file == file and is_at_header(one.node, line) and (depth or not wrappers)
+            if one.running.scope.file == file and _takes_batch_at(one.node, line) and (depth or not wrappers)
         )
         self.depth = next(headers, None)
         if self.depth is None and self._reading:
@@ -187,6 +187,12 @@ class EpochLoop:
             self._site = self.epochs = None
         elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs
             self.epochs = this.epoch + 1 + site.length - site.counted
+
+
+def _takes_batch_at(loop: ast.For | ast.While, line: int) -> bool:
+    """Return whether a loop's header takes the batch of this line. In a loop of one line, the body may do so."""
+    is_range = isinstance(loop, ast.For) and isinstance(loop.iter, ast.Call) and called_name(loop.iter) == "range"
+    return is_at_header(loop, line) and not is_range
 
 
 def _begins_pass_in_each_round(stack: Stack, depth: int) -> bool:
