@@ -665,6 +665,7 @@ class Loop:
             return False
         # Under `--auto`, the final averaging follows the last pass, unless the last evaluation may choose the model.
         finishes = self.driver.last_pass_has_ended and is_unchanged() and not self.host.keeps_best()
+        finishes &= not self.driver.ends_range_with_pass  # such a script asks for no batch after its last one
         if finishes or this.no_op or self.driver.counts_steps or self.is_leaving:
             self.agreement.skip_pass()
             return False
