@@ -93,7 +93,8 @@ try: fit(8)
 except StopIteration: pass
 torch.save(model.state_dict(), "model.pt")
 """
-    options = ("--auto", "--emulate-step-ms=25")
+    # After `raise`, the script saves before the final averaging. With agreements, that is its last epoch's model.
+    options = ("--auto", "--emulate-step-ms=25", *["--no-agree-on-epochs"] * ("raise" in way_out))
     a = start(nodes, SGD + code, *options)
     b = start(nodes, SGD + code, *options, name="b", seeds=[(await a.up()).self_member.address])
     for node in (a, b):
