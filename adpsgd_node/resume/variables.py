@@ -150,12 +150,13 @@ def texts_of(paths: list[str], texts: dict[str, str]) -> dict[str, str]:
     """Return those of these named texts that are a part of one of the paths."""
     joined = "\n".join(paths)
 
-    def is_part(text: str) -> bool:
+    def is_part(name: str, text: str) -> bool:
         # Hydra's folder for the first job of a sweep is `DATE/0`. A single character is in a path by chance.
         forms = os.path.normpath(text), os.path.basename(text.rstrip(os.sep))
-        return any(len(form) > 1 and form in joined for form in forms)
+        end = os.sep if name == _WORKING_DIRECTORY else ""  # a folder `a` is no part of the file `a.pt`
+        return any(len(form) > 1 and form + end in joined for form in forms)
 
-    return {name: text for name, text in texts.items() if is_part(text)}
+    return {name: text for name, text in texts.items() if is_part(name, text)}
 
 
 def changed_texts(texts: dict[str, str]) -> dict[str, str]:

@@ -107,7 +107,9 @@ class LoopData:
 
     def constant_texts(self, places: Places) -> Iterator[tuple[Place, str]]:
         """Yield the strings and paths that the loop reads, but does not change, such as its output folder."""
-        names = self._code.names.difference(self._updates)
+        nodes = (one for code in self._code.codes for loop in code.loops for one in ast.walk(loop))
+        named = {one.target.id for one in nodes if isinstance(one, ast.NamedExpr)}
+        names = self._code.names.difference(self._updates, named)
         for holder in self._code.holders:
             found = places.fields(holder)
             for name in names:
