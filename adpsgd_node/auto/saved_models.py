@@ -1,4 +1,4 @@
-"""Say whether the last model that an unchanged script has saved is one that the other nodes have, too.
+"""Report whether the last model that an unchanged script has saved is one that the other nodes have, too.
 
 The nodes agree on a model after each epoch, and when `--auto` sees that the training ends. Whether that was in time for
 a file shows only in the outcome: in the order of the agreement and the script's save.
@@ -172,7 +172,7 @@ class SavedModels:
         return functools.reduce(operator.xor, {save.key for save in self._best_saves()}, 0)
 
     def _report_best(self, where: str) -> None:
-        """Say whether the other machines have the same best model. where: a sentence on the run's last model."""
+        """Log whether the other machines have the same best model. where: a sentence on the run's last model."""
         from adpsgd_node.trainer.reporting.warning import inform
 
         if self._epochs is None or not (saves := self._best_saves()):

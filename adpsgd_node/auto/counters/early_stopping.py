@@ -1,4 +1,4 @@
-"""Let the node decide when a script's early stopping ends its loop.
+"""Rewrite a script's early stopping, so that the node decides when it ends the loop.
 
     if waited >= 3:            if waited >= 3 or STOPS:
         break                      if not HOLDS: break

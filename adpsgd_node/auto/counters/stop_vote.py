@@ -41,7 +41,7 @@ class StopVote:
         return self._way_out(file, line) is not None and not self._loop.memory.is_catching_up
 
     def loop_ended(self) -> None:
-        """Tell the daemon if the votes have ended the run, so that an edit of the script continues it."""
+        """Record for the daemon whether votes have ended the run, so that an edit of the script continues it."""
         host = self._loop.host
         host.header.agreement.stops_early = bool(self._is_on and host.view.ended_by_votes and self._exits())
 

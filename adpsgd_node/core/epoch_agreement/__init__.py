@@ -1,4 +1,4 @@
-"""Let the nodes agree on one model at the end of an epoch, so that all scripts validate and save the same weights.
+"""Agree on one model at the end of an epoch, so that all scripts validate and save the same weights.
 
 A *round* is the attempt at the end of one epoch. Each node reports to a *coordinator* which pass it trains, and when it
 has *arrived* at that pass's end. The coordinator gives each node that has arrived in time a *place* in a binary tree.

@@ -1,4 +1,4 @@
-"""Take one node through the rounds.
+"""Define the state machine of one node's part in the rounds.
 
     idle --Arrived--> waiting --a place with other nodes--> averaging --Averaged--> idle
 
@@ -87,7 +87,7 @@ class Averaged:
 
 @dataclass(frozen=True, slots=True)
 class Conclude:
-    """Let the script go on. Unless the nodes have agreed, break off the transfer."""
+    """End the script's wait. Unless the nodes have agreed, break off the transfer."""
 
     outcome: Outcome
     place: Place

@@ -186,7 +186,7 @@ class TreeAverage:
 
 @contextlib.contextmanager
 def _unchecked() -> Iterator[None]:
-    """Let values overflow without numpy's warning: `TreeAverage.run` checks the result."""
+    """Suppress numpy's warnings of overflow: `TreeAverage.run` checks the result."""
     with np.errstate(over="ignore", invalid="ignore"):
         yield
 
