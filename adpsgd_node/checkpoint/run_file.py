@@ -215,7 +215,8 @@ def _asked(read: JsonFields) -> AskedTarget | None:
 
 def _plateau(read: JsonFields) -> Plateau | None:
     cuts, calls, bad, cooldown = (read.count(key, MAX_REVISION) for key in ("cuts", "calls", "bad", "cooldown"))
-    return Plateau(cuts, calls, bad, cooldown, read.number("best"), abs(read.number("rate"))) if calls else None
+    best, rate = read.number("best"), abs(read.number("rate"))
+    return Plateau(cuts, calls, bad, cooldown, best, rate, read.count("recent_cuts", MAX_COUNT)) if calls else None
 
 
 def _had(read: JsonFields) -> tuple[EpochSpan, ...]:

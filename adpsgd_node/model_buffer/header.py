@@ -75,7 +75,7 @@ _FIRST_ENTRY = 64
 
 _COUNT_SHIFT = 32
 
-PLATEAU_WORDS = 6
+PLATEAU_WORDS = 7
 """A `Plateau` is stored as one float64 for each field."""
 STEP_SIZE_WORDS = len(StepSize._fields)
 """So is a `StepSize`."""
@@ -155,8 +155,8 @@ class _Plateau:
         self._words = slice(offset // 8, offset // 8 + PLATEAU_WORDS)
 
     def __get__(self, header: Header, owner: type[Any] | None = None) -> Plateau | None:
-        cuts, calls, bad, cooldown, best, rate = array.array(REAL, header.words[REAL][self._words].tobytes())
-        return Plateau(int(cuts), int(calls), int(bad), int(cooldown), best, rate) if calls else None
+        cuts, calls, bad, cooldown, best, rate, recent = array.array(REAL, header.words[REAL][self._words].tobytes())
+        return Plateau(int(cuts), int(calls), int(bad), int(cooldown), best, rate, int(recent)) if calls else None
 
     def __set__(self, header: Header, plateau: Plateau | None) -> None:
         if plateau is not None:

@@ -463,30 +463,37 @@ class ScriptMemory:
             why_no_best = f"`{failed_scores[0]}` cannot be set"
 
         if restores_best and not why_no_best:
-            self._go_on_with_stored_best(files, point, newer)
-            return
-        if why_no_best and not has_own_best:
-            self.warn_of_best(snapshot, why_no_best)
-        has_same_scores = best_files.scores_of(own.values()) == best_files.scores_of(snapshot.values)
-        self._go_on_with_present_best(files, newer, matches_files=has_same_scores and not why_no_best)
-        self._last = replace(snapshot, values=variables.capture())
+            self._go_on_with_stored_best(files, newer)
+        else:
+            if why_no_best and not has_own_best:
+                self.warn_of_best(snapshot, why_no_best)
+            has_same_scores = best_files.scores_of(own.values()) == best_files.scores_of(snapshot.values)
+            self._go_on_with_present_best(files, newer, matches_files=has_same_scores and not why_no_best)
+            self._last = replace(snapshot, values=variables.capture())
+        self._keep_rest_of_epoch(files, point, newer)
 
-    def _go_on_with_stored_best(self, files: KeptFiles, point: Point, newer: list[str]) -> None:
+    def _go_on_with_stored_best(self, files: KeptFiles, newer: list[str]) -> None:
         """End the replay of a script that has its scores back. newer: the files that it wrote after the snapshot."""
         snapshot = self._stored
         files.removed.update(newer)
         files.end_replay(protect=newer)
         files.changed = dict.fromkeys(newer)
-        if 0 <= snapshot.epoch == point.epoch and not self._is_outside:
-            # A stop after an epoch's last step leaves the rest of that epoch to this start, which has the right model.
-            unchanged = snapshot.stamps.keys() - newer
-            logged = {path for path in newer if os.path.exists(path) and not is_model(path)}
-            # A new log, such as a dated one, continues a file that this start does not write.
-            files.lacks_entry = lambda path: (
-                path in unchanged if path in files.earlier else logged <= files.journal.paths.keys()
-            )
         if any(path in newer and os.path.exists(path) for path in best_files.paths_of(snapshot)):
             self._unsure = snapshot
+
+    def _keep_rest_of_epoch(self, files: KeptFiles, point: Point, newer: list[str]) -> None:
+        """Let the script write the entries that its last epoch lacks, except to files that stay protected.
+
+        A stop after an epoch's last step leaves the rest of that epoch to this start, which has the right model.
+        """
+        if not 0 <= self._stored.epoch == point.epoch or self._is_outside:
+            return
+        unchanged = self._stored.stamps.keys() - files.protected
+        logged = {path for path in newer if os.path.exists(path) and not is_model(path)}
+        # A new log, such as a dated one, continues a file that this start does not write.
+        files.lacks_entry = lambda path: (
+            path in unchanged if path in files.earlier else logged <= files.journal.paths.keys()
+        )
 
     def _go_on_with_present_best(self, files: KeptFiles, newer: list[str], *, matches_files: bool) -> None:
         """End the replay of a script that keeps the scores of its replay, or of its own checkpoint.

@@ -158,7 +158,14 @@ _STATE = form(
     reference_rows=COUNT,
     had=EPOCH_SPANS,
     plateau=form(
-        Plateau, cuts=_REVISION, calls=_REVISION, bad=_REVISION, cooldown=_REVISION, best=FINITE, rate=NOT_NEGATIVE
+        Plateau,
+        cuts=_REVISION,
+        calls=_REVISION,
+        bad=_REVISION,
+        cooldown=_REVISION,
+        best=FINITE,
+        rate=NOT_NEGATIVE,
+        recent_cuts=COUNT,
     ),
 )
 RUN = Rule(_STATE.read, lambda state: None if state == NOTHING_KNOWN else _STATE.write(state))

@@ -37,6 +37,11 @@ HARD_RESTARTS = {
     "a checkpoint that leaves nothing to train": 378,
     "a replayed cut by hand before the cuts of a plateau": 235,
 }
+HARD_SEEDS_WITH_HABITS = {
+    "a plateau's cut after the checkpoints of two killed nodes": 3125,
+    "the log of an interrupted epoch, without the best score": 4027,
+    "a cut by hand before the first pass, beside a scheduler": 4046,
+}
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
     "noise in a loop that counts its batches": Plan(noise="an object", spelling=("next",)),
@@ -101,7 +106,7 @@ async def test_a_script_may_be_stopped_or_killed_at_any_point(nodes: Nodes, seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", slices(200, at_once=1, always=3))
+@pytest.mark.parametrize("seed", [*HARD_SEEDS_WITH_HABITS.values(), *slices(200, at_once=1, always=3)])
 async def test_outer_loops_second_loaders_sums_and_resumes_do_not_mislead_a_restart(nodes: Nodes, seed: int) -> None:
     trial = await restart_trial.run(draw_with_habits(seed), nodes)
     assert not restart_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])

@@ -108,6 +108,10 @@ class NewestCheckpoint:
     """The node whose output folder has the checkpoint."""
 
 
+REMEMBERED_CALLS = 48
+"""Latest calls of a `ReduceLROnPlateau` of which the run knows whether they have cut the learning rate."""
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class Plateau:
     """The state of the scripts' `ReduceLROnPlateau`. Of two states, the one with more cuts applies, then the later one.
@@ -126,6 +130,21 @@ class Plateau:
     best: float = 0.0
     rate: float = 0.0
     """The learning rate of the first parameter group after the last call."""
+    recent_cuts: int = 0
+    """Bit k says whether call number `calls - k` has made a cut. Version 0.7.0 and earlier leave all bits at 0."""
+
+    def cuts_after(self, calls: int) -> int:
+        """Return how many of the cuts are known to come after so many calls."""
+        later_calls = min(max(self.calls - calls, 0), REMEMBERED_CALLS)
+        return (self.recent_cuts % (1 << later_calls)).bit_count()
+
+    def with_call(self, calls: int, *, has_cut: bool) -> Plateau:
+        """Return the state with the count and the history of cuts after call number `calls`."""
+        new_calls = min(max(calls - self.calls, 0), REMEMBERED_CALLS)
+        recent_cuts = (self.recent_cuts << new_calls) % (1 << REMEMBERED_CALLS)
+        if has_cut:
+            return replace(self, calls=calls, cuts=self.cuts + 1, recent_cuts=recent_cuts | 1)
+        return replace(self, calls=calls, recent_cuts=recent_cuts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

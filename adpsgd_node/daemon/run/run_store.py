@@ -137,7 +137,7 @@ class RunStore:
             self._run.asked_before = found.asked
             self._run.left_open = found.open_revision is not None
             self._generation = found.state.generation
-            await self._move_older_checkpoints_aside()
+            await self._hear_checkpoint()
         self._check_shards()
         await self._keep_finished_model(known=found is not None)
         newest = self._context.checkpointing.restorer.newest(None)
@@ -145,17 +145,24 @@ class RunStore:
             self.checkpoint_written(newest.manifest.run_progress)
             self._hear_of_finish(newest)
 
-    async def _move_older_checkpoints_aside(self) -> None:
-        """Move aside checkpoints from before the run's last reset: the reset may not have known of their folder."""
-        checkpointing = self._context.checkpointing
-        if not self._generation or (newest := checkpointing.restorer.newest(None)) is None:
+    async def _hear_checkpoint(self) -> None:
+        """Compare the newest checkpoint's copy of the run's record with the one in the output folder.
+
+        The folder's record is written with a delay, so a kill may leave it without a cut of the learning rate that the
+        checkpoint has. Checkpoints from before the run's last reset are moved aside: the reset may not have known of
+        their folder.
+        """
+        if (newest := self._context.checkpointing.restorer.newest(None)) is None:
             return
         try:
             record = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
         except CheckpointError:  # it is reported when the checkpoint is read
             return
-        if record is None or record.state.generation < self._generation:
+        generation = 0 if record is None else record.state.generation
+        if generation < self._generation:
             await self._move_aside(results=False)
+        elif record is not None and generation == self._generation:
+            self._run.note(replace(self._run.state, plateau=record.state.plateau))
 
     def _check_shards(self) -> None:
         """Warn if the final model is sharded, and one of its files is missing or belongs to another model."""

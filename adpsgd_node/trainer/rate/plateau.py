@@ -8,6 +8,9 @@ decides by its own metric, and the other nodes take over the result instead of m
 Calls in skipped epochs are left out, as the same model after each of them would look like a plateau. But if all nodes
 have stopped between an epoch's last step and its call, nobody has made that call. It is then *made up* with the metric
 of the last skipped epoch.
+
+After a kill of all nodes, the model goes back to a checkpoint, but the state does not. So a script with one call in each
+epoch takes over each cut only when it reaches the call that has made that cut.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import functools
 import math
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
@@ -54,14 +58,12 @@ class SharedPlateau:
         *,
         rate_is_edited: bool = False,
         is_restored: bool = False,
-        saved_rate: float = 0.0,
         saved_epochs: int = 0,
     ) -> None:
         """Take over the scheduler's `step`.
 
         rate_is_edited: whether the user has changed the script's rate, which then replaces that of earlier cuts.
         is_restored: whether the node's checkpoint has restored the scheduler, while the script begins at epoch 0.
-        saved_rate: the first group's rate in the checkpoint from which the run resumes; 0 if there is none.
         saved_epochs: the completed epochs of the checkpoint that the script has loaded; 0 if not known.
         """
         self.scheduler, self.channel = scheduler, channel
@@ -71,8 +73,8 @@ class SharedPlateau:
         self._repeats_epoch = False
         """Whether the scheduler that the script has restored has had the call of the present epoch already."""
         self._obsolete = channel.heard() if rate_is_edited else None
-        self._saved_rate, self._ahead = saved_rate, channel.heard() if saved_rate else None
-        """`_ahead`: the run's state, while it is of a later epoch than the model, as after a kill of all nodes."""
+        self._calls_each_epoch = True
+        """Whether the script has made one call for each epoch so far. Only then is `reached` one machine's count."""
         plain_step = functools.partial(plain_type(scheduler).step, scheduler)
         self.reached = 0 if is_restored else int(scheduler.last_epoch)
         """The script's calls, with those in skipped epochs."""
@@ -96,8 +98,8 @@ class SharedPlateau:
         """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""
         # With `first = count // len(loader)`, the script begins too early, as `count` has only this node's steps.
         self._repeats_epoch = skipping and 0 <= epoch < min(self.reached, self._saved_epochs)
-        if self.reached != epoch:  # only one call in each epoch shows when the script reaches that state
-            self._ahead = None
+        if not skipping and self.reached != epoch:
+            self._calls_each_epoch = False
         # At the start and in skipped epochs, a checkpoint or another scheduler may have set a rate without the cuts.
         # The state's rate includes the changes by hand before its call, which a replay has yet to repeat.
         if (self._take() or self._is_behind) and not (skipping and self.reached < self._state.calls):
@@ -121,7 +123,8 @@ class SharedPlateau:
         scheduler = self.scheduler
         if self._take():
             self._lower_rates()
-        if self._state == self._ahead and self.reached <= self._state.calls:
+        if self._calls_each_epoch and self.reached <= self._state.calls:
+            scheduler.last_epoch = self._state.calls
             self._lower_rates()
             return
         if self._state.calls > scheduler.last_epoch:
@@ -158,9 +161,12 @@ class SharedPlateau:
         scheduler = self.scheduler
         rates, best = self._rates(), float(scheduler.best if self._sure_best is None else self._sure_best)
         if math.isfinite(best) and math.isfinite(rates[0]):
-            cuts = self._state.cuts + (rates != before)
-            self._state = Plateau(
-                cuts, int(scheduler.last_epoch), scheduler.num_bad_epochs, scheduler.cooldown_counter, best, rates[0]
+            self._state = replace(
+                self._state.with_call(int(scheduler.last_epoch), has_cut=rates != before),
+                bad=scheduler.num_bad_epochs,
+                cooldown=scheduler.cooldown_counter,
+                best=best,
+                rate=rates[0],
             )
             self.channel.propose(self._state)
 
@@ -176,8 +182,10 @@ class SharedPlateau:
     def _lower_rates(self) -> None:
         """Lower the first group to the rate of the run's cuts, and the other groups in proportion."""
         state, own = self._state, self._rates()
-        rate = max(state.rate, self._saved_rate) if state == self._ahead and self.reached < state.calls else state.rate
-        if state.cuts and state != self._obsolete and 0 < rate < own[0]:
+        later_cuts = state.cuts_after(self.reached) if self._calls_each_epoch else 0
+        share_left = self.scheduler.factor**later_cuts
+        rate = state.rate / share_left if share_left else math.inf
+        if state.cuts > later_cuts and state != self._obsolete and 0 < rate < own[0]:
             floors = [*self.scheduler.min_lrs, *[0.0] * len(own)]  # groups may have been added
             rates = [min(one, max(rate * (one / own[0]), floors[at])) for at, one in enumerate(own)]
             write_rates(self.scheduler.optimizer, rates)

@@ -437,10 +437,15 @@ class Rates:
         )
         self._calls[follower] = calls
         is_overwritten = self._restored.rates and not self._steps.tried
-        if is_overwritten and own_position and self._restored.by_script and is_unchanged():
-            # The script's own checkpoint also has the changes by hand that followed its scheduler's last call.
-            for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
-                schedule.write_rates(optimizer, rates)
+        is_from_own_checkpoint = bool(own_position) and self._restored.by_script
+        if is_overwritten and is_unchanged() and (is_from_own_checkpoint or not named):
+            # Such a script joins with its schedulers in place. Its rates also have the changes by hand that followed
+            # their last calls, such as a `group["lr"] *= 0.9` before each pass.
+            if len(self._calls) == 1:
+                for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
+                    schedule.write_rates(optimizer, rates)
+            if not is_from_own_checkpoint:
+                follower.catch_up()
         elif named or is_overwritten:
             follower.rewind()  # a checkpoint may have changed the rates
         else:
@@ -454,16 +459,12 @@ class Rates:
         edited &= not self._restored.by_script  # the learning rate of the script's own checkpoint is no edit
         # After an earlier `join` of the script, the run's state is that of an earlier stage's scheduler.
         channel = UNSHARED if self._plateaus or self._steps.passes.earlier_epochs else self._channel
-        has_resumed = (self._restored.rates or self._restored.is_at_save) and not (self._restored.has_donor or edited)
-        at_join = zip(self._optimizers, self.last, strict=True) if has_resumed and not self._steps.tried else ()
-        saved = next((rates[0] for optimizer, rates in at_join if rates and optimizer is scheduler.optimizer), 0.0)
         self._plateaus.append(
             SharedPlateau(
                 scheduler,
                 channel,
                 rate_is_edited=edited,
                 is_restored=self._is_restored(scheduler),
-                saved_rate=saved,
                 saved_epochs=self._restored.saved_epochs or 0,
             )
         )

@@ -228,20 +228,22 @@ class EpochSpan(_message.Message):
     def __init__(self, first: _Optional[int] = ..., end: _Optional[int] = ..., node: _Optional[str] = ...) -> None: ...
 
 class Plateau(_message.Message):
-    __slots__ = ("cuts", "calls", "bad", "cooldown", "best", "rate")
+    __slots__ = ("cuts", "calls", "bad", "cooldown", "best", "rate", "recent_cuts")
     CUTS_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
     BAD_FIELD_NUMBER: _ClassVar[int]
     COOLDOWN_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
+    RECENT_CUTS_FIELD_NUMBER: _ClassVar[int]
     cuts: int
     calls: int
     bad: int
     cooldown: int
     best: float
     rate: float
-    def __init__(self, cuts: _Optional[int] = ..., calls: _Optional[int] = ..., bad: _Optional[int] = ..., cooldown: _Optional[int] = ..., best: _Optional[float] = ..., rate: _Optional[float] = ...) -> None: ...
+    recent_cuts: int
+    def __init__(self, cuts: _Optional[int] = ..., calls: _Optional[int] = ..., bad: _Optional[int] = ..., cooldown: _Optional[int] = ..., best: _Optional[float] = ..., rate: _Optional[float] = ..., recent_cuts: _Optional[int] = ...) -> None: ...
 
 class Best(_message.Message):
     __slots__ = ("score", "samples", "node", "key")

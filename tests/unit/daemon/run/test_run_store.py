@@ -13,7 +13,7 @@ import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
-from adpsgd_node.checkpoint.run_file import read_run
+from adpsgd_node.checkpoint.run_file import RunRecord, read_run
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.best import Best, Choice
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
@@ -23,6 +23,7 @@ from adpsgd_node.core.run.run_state import (
     Buffers,
     Finish,
     NewestCheckpoint,
+    Plateau,
     Run,
     RunState,
     Target,
@@ -253,6 +254,18 @@ async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it
     monkeypatch.setattr(keeper._context.checkpointing.restorer, "newest", lambda _: newest)
     await keeper.open()
     assert keeper.is_finished is over
+
+
+async def test_a_cut_of_the_rate_that_only_the_checkpoint_has_is_kept(keep, monkeypatch):
+    await keep(Run(HAS_ONE)).save()
+    cut = Plateau(cuts=1, calls=3, rate=0.1)
+    record = RunRecord(run_id=RUN, state=RunState(begun_ms=1, plateau=cut))
+    manifest = SimpleNamespace(reason="interval", run_progress=RunProgress(300, 3))
+    newest = SimpleNamespace(manifest=manifest, decode_extra=lambda *_: record)
+    keeper = keep(run := Run())
+    monkeypatch.setattr(keeper._context.checkpointing.restorer, "newest", lambda _: newest)
+    await keeper.open()
+    assert (run.state.plateau, run.state.target) == (cut, HAS_ONE.target)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS
 from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
 from adpsgd_node.trainer.rate.plateau import Channel, SharedPlateau
 
-CUT = Plateau(cuts=1, calls=4, bad=1, cooldown=2, best=-0.5, rate=0.01)
+CUT = Plateau(cuts=1, calls=4, bad=1, cooldown=2, best=-0.5, rate=0.01, recent_cuts=1 << 47)
 
 
 def scheduler():
@@ -133,13 +133,31 @@ def test_the_training_loss_of_a_skipped_epoch_does_not_stay_the_best_metric(epoc
     assert run.state.plateau == Plateau(calls=epochs + 3, best=2.0, rate=0.1)
 
 
-def test_a_cut_after_the_checkpoint_waits_for_its_epoch() -> None:
-    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
-    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1)
-    after_five_epochs = Plateau(2, 5, 0, 0, 1.0, 0.25)
-    shared, rates = SharedPlateau(scheduler, Channel(lambda: after_five_epochs, lambda _: None), saved_rate=0.5), []
-    for epoch in range(8):
-        shared.before_step(skipping=epoch < 3, epoch=epoch)
-        rates.append(optimizer.param_groups[0]["lr"])
-        scheduler.step(1.0)
-    assert rates[3:] == [0.5, 0.5, 0.25, 0.25, 0.125]
+@pytest.mark.parametrize("checkpoint_epoch", range(8))
+@pytest.mark.parametrize("hears_late", [False, True])
+def test_cuts_after_the_checkpoint_wait_for_their_epochs(checkpoint_epoch, hears_late):
+    def epochs_of(run, first, end, news=None):
+        channel = Channel(lambda: run.state.plateau, lambda plateau: run.note(RunState(plateau=plateau)))
+        node, seen = SharedPlateau(scheduler(), channel), []
+        for epoch in range(end):
+            node.before_step(skipping=epoch < first, epoch=epoch)
+            if news is not None and epoch == first:
+                run.note(news)
+                node.before_step(skipping=False, epoch=epoch)
+            seen.append(rates(node.scheduler))
+            node.scheduler.step(1.0)
+        return seen[first:]
+
+    one_machine, killed, at_checkpoint = epochs_of(Run(), 0, 12), Run(), Run()
+    epochs_of(killed, 0, 7)
+    epochs_of(at_checkpoint, 0, checkpoint_epoch)
+    assert killed.state.plateau.cuts == 2
+    resumed = epochs_of(at_checkpoint if hears_late else killed, checkpoint_epoch, 12, news=killed.state)
+    assert resumed == one_machine[checkpoint_epoch:]
+
+
+def test_only_the_latest_calls_are_remembered():
+    state = Plateau().with_call(3, has_cut=True).with_call(40, has_cut=True)
+    assert [state.cuts_after(calls) for calls in (0, 2, 3, 39, 40, 99)] == [2, 2, 1, 1, 0, 0]
+    assert state.with_call(60, has_cut=False).cuts_after(0) == 1
+    assert state.with_call(10**9, has_cut=True) == Plateau(cuts=3, calls=10**9, recent_cuts=1)

@@ -118,7 +118,7 @@ def test_a_late_script_goes_on_with_the_runs_plateau_scheduler(script, said, of_
         script.train(loader)
         plateau.step(1.0)
     assert list(dict.fromkeys(filter(None, rates))) == expected
-    assert script.header.own_plateau == Plateau(cuts=3, calls=5, bad=1, best=0.5, rate=expected[-1])
+    assert script.header.own_plateau == Plateau(cuts=3, calls=5, bad=1, best=0.5, rate=expected[-1], recent_cuts=0b10)
 
 
 def test_a_first_epoch_that_begins_with_a_no_op_step_has_its_call_of_the_plateau_scheduler(script, said):
