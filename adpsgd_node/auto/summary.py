@@ -82,7 +82,9 @@ class Summary:
         if self._is_shown and self._had_target and not has_target:
             say(f"the loop is not what it first seemed, so the run's target is {rows['target']}")
         self._had_target = has_target
-        if not self._is_shown and (is_last or loop.steps.made >= FIRST_STEPS or age_s >= FIRST_S):
+        # A node that is stopped in its first steps has yet to see the script's loop.
+        is_short_run = is_last and not loop.is_leaving
+        if not self._is_shown and (is_short_run or loop.steps.made >= FIRST_STEPS or age_s >= FIRST_S):
             self._is_shown = loop.division.says_why = True
             say(f"the run trains this:\n{text}")
         if not self._is_shown:

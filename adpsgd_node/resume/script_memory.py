@@ -470,7 +470,9 @@ class ScriptMemory:
             has_same_scores = best_files.scores_of(own.values()) == best_files.scores_of(snapshot.values)
             self._go_on_with_present_best(files, newer, matches_files=has_same_scores and not why_no_best)
             self._last = replace(snapshot, values=variables.capture())
-        self._keep_rest_of_epoch(files, point, newer)
+        # A best model that has a copy beside it needs no further protection.
+        has_copies = bool(why_no_best) and not has_own_best
+        self._keep_rest_of_epoch(files, point, newer, except_for=newer if has_copies else files.protected)
 
     def _go_on_with_stored_best(self, files: KeptFiles, newer: list[str]) -> None:
         """End the replay of a script that has its scores back. newer: the files that it wrote after the snapshot."""
@@ -481,14 +483,16 @@ class ScriptMemory:
         if any(path in newer and os.path.exists(path) for path in best_files.paths_of(snapshot)):
             self._unsure = snapshot
 
-    def _keep_rest_of_epoch(self, files: KeptFiles, point: Point, newer: list[str]) -> None:
-        """Let the script write the entries that its last epoch lacks, except to files that stay protected.
+    def _keep_rest_of_epoch(
+        self, files: KeptFiles, point: Point, newer: list[str], *, except_for: Collection[str]
+    ) -> None:
+        """Let the script write the entries that its last epoch lacks. newer: the files that may have them already.
 
         A stop after an epoch's last step leaves the rest of that epoch to this start, which has the right model.
         """
         if not 0 <= self._stored.epoch == point.epoch or self._is_outside:
             return
-        unchanged = self._stored.stamps.keys() - files.protected
+        unchanged = self._stored.stamps.keys() - except_for
         logged = {path for path in newer if os.path.exists(path) and not is_model(path)}
         # A new log, such as a dated one, continues a file that this start does not write.
         files.lacks_entry = lambda path: (
@@ -506,7 +510,8 @@ class ScriptMemory:
         needed = [] if best_files.have_moved(best, replayed) else best
         keep = replayed - files.earlier.difference(needed)
         # A script that has the score of its best model itself must be able to save a better one with its score.
-        files.end_replay(keep=keep, protect=newer if matches_files else [*newer, *best])
+        earlier = newer if matches_files else [*newer, *best]
+        files.end_replay(keep=keep, protect=set(earlier) - keep)
         # The next snapshot must stamp these logs, or each later restart would take them for those of its last epoch.
         files.changed |= dict.fromkeys(path for path in newer if not is_model(path))
 

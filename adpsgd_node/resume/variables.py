@@ -81,6 +81,7 @@ class LoopVariables:
         # A variable that is right already keeps its object, to which other variables may refer.
         due = [value for value in values if present.get(tuple(value.place), UNKNOWN) != value.data]
         due = [value for value in due if value.place[-1] not in self.data.counters]
+        due = [value for value in due if not _is_yet_to_come(value, places)]
         stored, groups, blocked = dict[Place, Any](), dict[Place, list[object]](), dict[object, str]()
         for value in due:
             variable = known.get(place := tuple(value.place))
@@ -144,6 +145,11 @@ class LoopVariables:
         if isinstance(value, torch.nn.Module):
             return set(self._model.parameters()).isdisjoint(value.parameters())
         return isinstance(value, io.BytesIO | bytes) or has_weight(value, weight_shapes(self._model))
+
+
+def _is_yet_to_come(value: Value, places: Places) -> bool:
+    """Return whether a resumed script has yet to create what holds a value, as by `totals = {}` in each epoch."""
+    return value.role == Role.OTHER.value and places.get(tuple(value.place[:-1])) is UNKNOWN
 
 
 def texts_of(paths: list[str], texts: dict[str, str]) -> dict[str, str]:

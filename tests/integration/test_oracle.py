@@ -41,6 +41,12 @@ HARD_SEEDS_WITH_HABITS = {
     "a plateau's cut after the checkpoints of two killed nodes": 3125,
     "the log of an interrupted epoch, without the best score": 4027,
     "a cut by hand before the first pass, beside a scheduler": 4046,
+    "a rotated checkpoint of the best epoch": 4077,
+    "a best epoch's checkpoint that only the replay has": 4094,
+    "a resume in the last epoch of a stage": 4106,
+    "a stop before the first step": 4133,
+    "a slice of the loader behind the node's checkpoint": 4138,
+    "a schedule that is one step behind the run": 4150,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

@@ -63,6 +63,8 @@ class EpochLoop:
         self._index_depth: int | None = None
         """Number of loops around `numbers_batches`."""
         self._outermost: Site | None = None
+        self._between: list[tuple[Site, int | None]] = []
+        """The loops over numbers between the outermost one and the pass, each with its length at the first step."""
         self._site: Site | None = None
         """The site of the loop over epochs; None once that loop has proven not to be plain."""
         self._lap = self._earlier_rounds = 0
@@ -88,6 +90,8 @@ class EpochLoop:
             self.numbers_batches = stack.loops[self._index_depth].site
         self.is_endless = bool(stack.loops) and stack.loops[0].is_endless
         self._outermost = stack.loops[0].site if len(stack.loops) > 1 else None
+        between = stack.loops[1 : self.depth or self._index_depth or 1]
+        self._between = [(one.site, one.site.length) for one in between if one.site is not None]
         self.place = stack.epoch_loop(self.depth or self._index_depth).place if stack.loops else ""
         self.around_step = {one.key for one in stack.loops}
         self._begin_stage(stack)
@@ -183,6 +187,8 @@ class EpochLoop:
         has_ended |= index is not None and index.earlier_lap_was_whole
         is_whole = this.shape is not None and not this.shape.endless and has_ended
         is_in_step = passes.trained == self.rounds and site.laps == self._lap
+        # A loop over phases is always as long. A script that resumes in a stage's last epoch only seems to have one.
+        is_in_step &= all(between.length == length for between, length in self._between)
         if not (is_whole and is_in_step) or (self.depth is None and has_counter):
             self._site = self.epochs = None
         elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs

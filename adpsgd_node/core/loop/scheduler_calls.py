@@ -91,7 +91,7 @@ class SchedulerCalls:
         self.is_resumed = self._is_active = False
         """Whether `resume` was called, and whether the script had called the scheduler up to that epoch's last step."""
         self.is_behind = False
-        """Whether the first call has suggested that the run is several calls beyond the script's own checkpoint."""
+        """Whether the first call has suggested that the run is beyond the script's own checkpoint."""
         self._steps = steps
         self._guess_steps, self._span = guess_steps, span
         self._saved_epochs = saved_epochs
@@ -235,8 +235,9 @@ class SchedulerCalls:
             calls = max(end, steps.least_weight * self._own)
         position = round((self.own_position or 0) * self.has_offset + steps.scale * calls)
         if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
-            self.is_behind = position > self.own_position + 1
-            position = self.own_position + round(self._own)
+            by_checkpoint = self.own_position + round(self._own)
+            self.is_behind = position > by_checkpoint
+            position = by_checkpoint
         if position >= self._position or self._position - position > max(2, SLACK * position):
             self._position = position
 

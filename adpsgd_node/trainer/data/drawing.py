@@ -126,7 +126,10 @@ class Drawing:
             if order is not None:  # a stream begins again instead
                 order.skip(positions)
                 spans, batch = order.cut(positions) if positions.ready() else (), self.draw(number)
-            if batch is None or (batch.kind is not Kind.NO_OP and batch.spans != spans and not stand_in):
+            # Padding continues the positions of a no-op batch, so it would match: `islice(loader, done, None)`.
+            follows_no_op = self.this.no_op and number > 0 and batch is not None and batch.kind is Kind.PADDING
+            is_other = batch is not None and batch.kind is not Kind.NO_OP and batch.spans != spans and not stand_in
+            if batch is None or is_other or follows_no_op:
                 self._passes.redraw(self.this, Batch(Kind.NO_OP, spans))
             self._passes.take(self.this)
 
