@@ -4,73 +4,59 @@ A step of `part` of the script's `whole` micro-batches has the weight `whole / p
 `whole`, the gradient is then the mean of the step's micro-batches. If it adds up its losses, the gradient is as large
 as that of a whole step. Either holds before the script clips the gradient, and however it spells its division.
 
-The weight is applied where autograd adds to a parameter's `grad`, and not to the loss. The gradients of activations and
-inputs thus stay the script's own, and a backward pass that continues from one of them does not get the weight twice.
+The weight is applied to the parameters' gradients, and not to the loss. The gradients of activations and inputs thus
+stay the script's own, and a backward pass that continues from one of them does not get the weight twice:
+
+    grad = (grad / weight + what autograd adds) * weight
+
+Both factors are one fused call for all parameters. A hook for each would keep a GPU waiting for the host.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+import threading
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.model.sharded import is_sharded
 
-_weighted: set[Any] = set()
-"""The accumulators that have a hook at present. Reentrant checkpointing runs one backward pass inside another, and
-both may reach the same parameter."""
-_awaited: set[int] = set()
-"""The ids of the parameters that had no gradient when the backward pass began, and have got none from autograd."""
+CHECKED_PASSES = 2
+"""The first weighted backward passes of a model, in which hooks check that autograd has made its gradients."""
+
 UNWEIGHTED: list[str] = []
-"""Says why a gradient has missed its weight, until the code that divides the steps has taken note."""
+"""Says why a gradient may have a wrong weight, until the code that divides the steps has taken note."""
+
+_weighting = threading.Lock()
+"""Held during a weighted backward pass. Reentrant checkpointing runs further passes inside it, on any thread."""
+_checks_left: dict[int, int] = {}
+"""How many passes are still to be checked, by the id of a model's first trained parameter."""
 
 
 def backward_with(
     weight: float, optimizers: Iterable[Any], backward: Callable[..., None], tensors: Any, *given: Any, **named: Any
 ) -> None:
     """Call `backward`, which has the arguments of `torch.autograd.backward`, and weight the optimizers' gradients."""
-    trained = {
-        id(parameter): parameter
-        for optimizer in optimizers
-        for group in optimizer.param_groups
-        for parameter in group["params"]
-    }
-    # FSDP computes with gathered copies of the parameters, which no optimizer has.
-    has_copies = any(map(is_sharded, trained.values()))
-
-    # With several ranks, the all-reduce also sets the gradients of parameters that only another rank has used.
-    is_checked = not _weighted and not (torch.distributed.is_available() and torch.distributed.is_initialized())
-    if is_checked:
-        _awaited.update(key for key, parameter in trained.items() if parameter.grad is None)
-
-    def weigh(key: int, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
-        if gradients[0] is not None:
-            _awaited.discard(key)
-        return tuple(None if gradient is None else gradient * weight for gradient in gradients)
-
-    roots = [tensors] if isinstance(tensors, Tensor | GradientEdge) else list(tensors)
-    hooks = {
-        accumulator: accumulator.register_prehook(functools.partial(weigh, id(accumulator.variable)))
-        for accumulator in _accumulators(roots) - _weighted
-        if id(accumulator.variable) in trained or (has_copies and isinstance(accumulator.variable, torch.nn.Parameter))
-    }
-    _weighted.update(hooks)
+    if not _weighting.acquire(blocking=False):
+        backward(tensors, *given, **named)
+        return
     try:
-        backward(roots, *given, **named)
-        if is_checked and any(trained[key].grad is not None for key in _awaited):
-            UNWEIGHTED[:] = ["a hook or a function of autograd writes a parameter's gradient itself"]
+        groups = (group["params"] for optimizer in optimizers for group in optimizer.param_groups)
+        trained = list({id(parameter): parameter for group in groups for parameter in group}.values())
+        _multiply_gradients(trained, 1 / weight)
+        try:
+            with _checking(trained) if _check_is_due(trained) else contextlib.nullcontext():
+                backward(tensors, *given, **named)
+        finally:  # a script may go on after running out of memory
+            _multiply_gradients(trained, weight)
     finally:
-        if is_checked:
-            _awaited.clear()
-        _weighted.difference_update(hooks)
-        for hook in hooks.values():
-            hook.remove()
+        _weighting.release()
 
 
 @contextlib.contextmanager
@@ -89,15 +75,51 @@ def backward_weight(weight: float, optimizers: Iterable[Any]) -> Iterator[None]:
         undo()
 
 
-def _accumulators(roots: list[Any]) -> set[Any]:
-    """Return the nodes that add to a leaf's `grad`, in autograd's graph below these tensors or edges."""
-    # A root without a gradient is left for `backward` to refuse, in its own words.
-    edges = [get_gradient_edge(root) if getattr(root, "requires_grad", False) else root for root in roots]
-    nodes = [edge.node for edge in edges if isinstance(edge, GradientEdge)]
-    seen = set(nodes)
-    for node in nodes:
-        for below, _ in node.next_functions:
-            if below is not None and below not in seen:
-                seen.add(below)
-                nodes.append(below)
-    return {node for node in nodes if type(node).__name__ == "AccumulateGrad"}
+def _multiply_gradients(parameters: Sequence[Tensor], factor: float) -> None:
+    # torch fuses only tensors of one device and dtype.
+    alike = defaultdict[tuple[torch.device, torch.dtype], list[Tensor]](list)
+    for parameter in parameters:
+        if (gradient := parameter.grad) is None:
+            continue
+        if gradient.requires_grad:  # after `create_graph=True`, the factor must be a part of the gradient's graph
+            with torch.enable_grad():
+                parameter.grad = gradient * factor
+        elif type(gradient) is Tensor:
+            alike[gradient.device, gradient.dtype].append(gradient)
+        else:  # this rank's shard of a `DTensor`
+            getattr(gradient, "_local_tensor", gradient).mul_(factor)
+    for (device, _), gradients in alike.items():
+        # On the CPU, torch would make a tensor of a plain number for each gradient.
+        by: Any = torch.tensor(factor, dtype=torch.float64, device="cpu") if device.type == "cpu" else factor
+        torch._foreach_mul_(gradients, by)
+
+
+def _check_is_due(parameters: Sequence[Tensor]) -> bool:
+    # With several ranks, the all-reduce also sets the gradients of parameters that only another rank has used.
+    if not parameters or (torch.distributed.is_available() and torch.distributed.is_initialized()):
+        return False
+    if (key := id(parameters[0])) not in _checks_left:
+        _checks_left[key] = CHECKED_PASSES
+        weakref.finalize(parameters[0], _checks_left.pop, key, None)
+    if not _checks_left[key]:
+        return False
+    _checks_left[key] -= 1
+    return True
+
+
+@contextlib.contextmanager
+def _checking(parameters: Sequence[Tensor]) -> Iterator[None]:
+    """Report a gradient that appears without autograd. Such code may replace the gradient instead of adding to it."""
+    awaited = {id(parameter): parameter for parameter in parameters if parameter.grad is None}
+
+    def arrived(key: int, gradient: Tensor | None) -> None:
+        if gradient is not None:
+            awaited.pop(key, None)
+
+    with contextlib.ExitStack() as hooks:
+        for key, parameter in awaited.items():
+            if parameter.requires_grad:
+                hooks.callback(parameter.register_hook(functools.partial(arrived, key)).remove)  # type: ignore[no-untyped-call]
+        yield
+    if any(parameter.grad is not None for parameter in awaited.values()):
+        UNWEIGHTED[:] = ["a hook or a function of autograd writes a parameter's gradient itself"]
