@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator
+from types import FrameType
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -12,12 +15,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
 from adpsgd_node.auto.loaders import Iterate
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.source.frames import running_frames
+from adpsgd_node.source.frames import frames, running_frames
 from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.source.syntax import is_at_header
 from adpsgd_node.trainer.data.loader import Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
+from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
 from adpsgd_node.trainer.ranks.rank import this_rank
 
@@ -37,6 +41,8 @@ class EarlyPass(PassIterator):
         """Where the script took the first batch."""
         self.is_looped_over = False
         """Whether a `for` loop took that batch, and not a call of `next`."""
+        self.is_read_directly = False
+        """Whether no code that could read ahead is between that loop and this iterator."""
         self.around = loops_around_pass()
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""
@@ -56,12 +62,24 @@ class EarlyPass(PassIterator):
             self.reading = place_of_reading()
             reader = running_frames()[:1]
             self.is_looped_over = any(is_at_header(loop, running.line) for running in reader for loop in running.loops)
+            self.is_read_directly = self.is_looped_over and _is_called_directly(reader[0].frame)
             if self._thread != threading.get_ident():  # a prefetching thread has begun the pass
                 self.around = loops_around_pass()
         batch = next(self._batches)
         self.handed += 1
         self._handed_out(self)
         return batch
+
+    def load_ahead(self) -> Loading | None:
+        return None if self.rest is None else self.rest.load_ahead()
+
+
+def _is_called_directly(caller: FrameType) -> bool:
+    """Return whether only the node and progress bars are between a function and the present call."""
+    between = itertools.takewhile(lambda frame: frame is not caller, frames())
+    packages = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in between}
+    is_generator = bool(caller.f_code.co_flags & inspect.CO_GENERATOR)
+    return packages <= {"adpsgd_node", "tqdm"} and not is_generator
 
 
 def _early_batches(loader: DataLoader[Any], iterate: Iterate, run: str) -> Iterator[Any]:

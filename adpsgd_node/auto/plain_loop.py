@@ -391,7 +391,7 @@ class ScriptWatch:
         if len(zipped) <= 1:
             self._keep_epoch_size(self._assigned(loader, iterate))
         rest = Batches(self._assigned(loader, iterate))
-        rest.adopt(handed)
+        rest.adopt(handed, holds_none=enclosing is not None and enclosing.is_read_directly and len(zipped) == 1)
         for early in zipped:
             if early.loader is loader and (len(zipped) > 1 or early is passes[0]):
                 early.rest = rest

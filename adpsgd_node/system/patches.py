@@ -85,8 +85,8 @@ class Patch(enum.Enum):
     LOADER = Scope.ALL, "`__iter__` and `set_epoch` of a loader given to the node", "yield this node's batches"
     PREFETCHING = (
         Scope.ALL,
-        "`not_empty.wait` and `_qsize` of a queue that a thread fills from a loader",
-        "take each batch when the script waits for it",
+        "`not_empty.wait`, `_qsize` and `_get` of a queue that a thread fills from a loader",
+        "keep that thread one batch ahead of the script",
     )
     WORKER_INFO = Scope.ALL, "`_worker_info` of torch, in a loader's worker", "see whether a stream splits itself"
     PRUNING = (

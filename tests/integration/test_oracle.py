@@ -47,6 +47,7 @@ HARD_SEEDS_WITH_HABITS = {
     "a stop before the first step": 4133,
     "a slice of the loader behind the node's checkpoint": 4138,
     "a schedule that is one step behind the run": 4150,
+    "too early a resume in an earlier stage": 4178,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

@@ -311,6 +311,12 @@ class Passes:
         """Add the next batch to a pass."""
         this.batches.append(batch)
 
+    def pass_over(self, this: Pass, count: int) -> None:
+        """Note that a resumed script has read past the first batches of a pass, as by `islice(loader, done, None)`."""
+        if self._resumed:
+            this.batches[:] = [Batch(Kind.NO_OP, ())] * count
+            this.taken = this.counted = count
+
     def redraw(self, this: Pass, batch: Batch) -> None:
         """Put back the batches of a pass that are not taken yet, and make `batch` the next batch instead."""
         self.put_back(this.batches[this.taken :])
@@ -351,7 +357,7 @@ class Passes:
             this.weights[0] = self._weight
             if self._resumed and self.trained == 1:
                 # A resumed script may have read past these batches without training on them.
-                this.counted = max(0, this.taken - self.read_ahead - this.form.prefetch)
+                this.counted = max(this.counted, this.taken - self.read_ahead - this.form.prefetch)
                 self.put_back(this.batches[: this.counted])
             self.read_ahead = max(self.read_ahead, this.pending)
         elif candidates:  # the script has looked at other batches in the middle of a step

@@ -41,6 +41,8 @@ BEGINS_WITHIN = 6
 """The first steps of a script, during which another node may still move the run to the script's own checkpoint."""
 AHEAD_STEPS = 8
 """Steps by which a scheduler may be ahead before extra samples delay it, as news of other nodes comes late."""
+NEAR = 1.5
+"""Factor on a restored position up to which that position confirms the first guess of what the scheduler counts."""
 SLACK = 0.01
 """Fraction of its position by which a scheduler may be ahead of the run.
 
@@ -236,8 +238,10 @@ class SchedulerCalls:
         position = round((self.own_position or 0) * self.has_offset + steps.scale * calls)
         if self.own_position and not self.measured:  # the script's own checkpoint is nearer to the run than a guess
             by_checkpoint = self.own_position + round(self._own)
-            self.is_behind = position > by_checkpoint
-            position = by_checkpoint
+            # If the first interval was a short step, the guess is at least twice too high.
+            is_near = not self.has_offset and by_checkpoint <= position < NEAR * self.own_position
+            self.is_behind = position > by_checkpoint and not is_near
+            position = position if is_near else by_checkpoint
         if position >= self._position or self._position - position > max(2, SLACK * position):
             self._position = position
 

@@ -167,8 +167,9 @@ def _by_saves(evidence: EpochEvidence) -> Start | None:
     if epoch <= 0:
         # Only a script that has saved within its first epoch resumes there.
         return _resumed_at(0, StartReason.COUNT_AS_SAVED) if saved == 0 else None
-    # `fit(first, 10)` for the second of two stages. A lag of one epoch only repeats the epoch of the save.
-    if saved is not None and epoch < saved - 1:
+    # `fit(first, 10)` for the second of two stages, which lags by the first stage's length. A lag of one epoch only
+    # repeats the epoch of the save.
+    if saved is not None and saved - epoch >= max(2, evidence.saved_loop_end):
         return _resumed_at(saved, StartReason.LATER_STAGE)
     # `for epoch in range(checkpoint["epoch"] + 1, epochs):`
     return _resumed_at(epoch, StartReason.COUNT_AS_SAVED)

@@ -60,6 +60,8 @@ class Drawing:
         self._promised = -1
         """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
         answer for one batch must not change."""
+        self._prepared: tuple[int, Any] = (-1, None)
+        """The number and the indices of the batch that `prepare_next` has drawn."""
 
     @property
     def starts_run(self) -> bool:
@@ -94,8 +96,22 @@ class Drawing:
     def indices(self, order: Order, first: int = 0) -> Iterator[Any]:
         """Yield the data set's indices for each batch from number `first` on, until `draw` has no batch."""
         while (batch := self.draw(first)) is not None:
-            yield order.indices(batch.spans)
+            number, indices = self._prepared
+            yield indices if number == first and order is self._order else order.indices(batch.spans)
             first += 1
+
+    def prepare_next(self) -> bool:
+        """Draw the next batch and find its indices, so that any thread can load it. Return whether there is one.
+
+        Before its first backward pass, a pass would seem to read further ahead than a training pass does.
+        """
+        assert self._order is not None, "a stream has no indices"
+        number = self.this.taken
+        is_undecided = not self.this.trains and number <= self._passes.read_ahead
+        if is_undecided or (batch := self.draw(number)) is None:
+            return False
+        self._prepared = number, self._order.indices(batch.spans)
+        return True
 
     def draw(self, number: int) -> Batch | None:
         """Return the batch with this number in the pass; None if there is none at the moment.
@@ -121,7 +137,7 @@ class Drawing:
         """
         order = self._order
         positions = Positions([range(order.size if order else 0)])
-        for number in range(count):
+        for number in range(self.this.taken, self.this.taken + count):
             batch, spans = None, tuple[range, ...]()
             if order is not None:  # a stream begins again instead
                 order.skip(positions)

@@ -30,6 +30,7 @@ from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
+from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
@@ -338,9 +339,15 @@ class Batches(PassIterator):
         self._assigned = assigned
         self._drawing: Drawing | None = None
         """Draws the batches of this pass; None if the loader yields its own batches, or follows a partner's pass."""
+        self._has_partner = False
+        self._loading: Loading | None = None
+        """The next batch, if a prefetching thread may load it."""
 
-    def adopt(self, handed: int) -> None:
-        """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`."""
+    def adopt(self, handed: int, *, holds_none: bool = False) -> None:
+        """Continue a first pass of which the script took `handed` batches before it joined, as under `--auto`.
+
+        holds_none: whether no wrapper has read ahead, so that the script trains on the last of these batches.
+        """
         loop = self._assigned.loop
         has_own_model = not (loop.has_donor or loop.run().progress)
         self._begin()
@@ -350,6 +357,8 @@ class Batches(PassIterator):
             # The stream has begun again, and these are the batches that the script has had.
             for batch in itertools.islice(self._batches, handed):
                 self._drawing.take(self._assigned.samples_in(batch))
+        if holds_none and handed > 1 and self._assigned.has_indices and not self._drawing.this.batches:
+            loop.passes.pass_over(self._drawing.this, handed - 1)
         is_at_checkpoint = loop.restored.is_at_save or (has_own_model and loop.passes.first_epoch > 0)
         self._drawing.adopt(handed - self._drawing.this.taken, stand_in=is_at_checkpoint)
 
@@ -365,28 +374,42 @@ class Batches(PassIterator):
             if number <= len(other._drawing.this.batches)
         )
         self._batches = self._assigned.batches(other._drawing, drawn, partner=True)
+        self._has_partner = True
 
     def _begin(self) -> None:
         assigned = self._assigned
         partner = assigned.loop.partner(assigned.order(), assigned.loader.dataset) if assigned.has_indices else None
         self._drawing = None if partner else assigned.begin()
+        self._has_partner = partner is not None
         draws = self._drawing is not None and assigned.has_indices  # its workers start once the first batch is drawn
         self._batches = iter(()) if draws else assigned.batches(partner or self._drawing, partner=partner is not None)
 
     def __reduce__(self) -> Any:
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
 
+    def load_ahead(self) -> Loading | None:
+        # Workers, a subclass's own iterator and a partner draw batches in `next`, as only the training thread may.
+        is_of_torch = type(self._batches).__module__.startswith("torch.")
+        if self._batches is None or not is_of_torch or self.loader.num_workers or self._has_partner:
+            return None
+        if self._drawing is not None and self._assigned.has_indices and not self._drawing.prepare_next():
+            return None
+        self._loading = Loading(self._batches)
+        return self._loading
+
     def _take(self) -> Any:
         assigned, loop = self._assigned, self._assigned.loop
         if self._batches is None:
             self._begin()
         assert self._batches is not None
+        loading, self._loading = self._loading, None
+        batches = self._batches if loading is None else loading
         if (drawing := self._drawing) is None:
-            return next(self._batches)
+            return next(batches)
         loop.check.reader = threading.get_ident()
         if loop.goes_on(drawing):
             try:
-                batch = next(self._batches, _END)
+                batch = next(batches, _END)
                 if batch is _END and assigned.has_indices:
                     # The loader's iterator has not started yet, or has ended because no samples were assigned when
                     # it wanted the next batch. There is a batch by now, so start a new iterator.

@@ -11,7 +11,7 @@ import functools
 from collections.abc import Iterator
 from typing import Any, Self
 
-from adpsgd_node.trainer.data.prefetching import on_demand
+from adpsgd_node.trainer.data.prefetching import Feed, Loading, trains
 
 _OF_LOADER = {
     "_auto_collation": "_auto_collation",
@@ -59,13 +59,25 @@ class PassIterator:
         return len(self.loader)
 
     def __next__(self) -> Any:
-        batch = on_demand(self._take)
+        batch = self._take() if trains() else self._feed.next()
         self._num_yielded += 1
         return batch
 
     def _next_data(self) -> Any:
         """Replace torch's method, which would hand out a batch that the pass has not counted."""
-        return on_demand(self._take)
+        return self._take() if trains() else self._feed.next()
+
+    @functools.cached_property
+    def _feed(self) -> Feed:
+        return Feed(self._take_for_thread)
+
+    def _take_for_thread(self) -> tuple[Any, Loading | None]:
+        batch = self._take()
+        return batch, self.load_ahead()
+
+    def load_ahead(self) -> Loading | None:
+        """Prepare the loading of the next batch by another thread; return None if that is not safe, or of no use."""
+        return None
 
     @functools.cached_property
     def _sampler_iter(self) -> Iterator[Any]:

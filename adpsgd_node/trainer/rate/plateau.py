@@ -9,8 +9,8 @@ Calls in skipped epochs are left out, as the same model after each of them would
 have stopped between an epoch's last step and its call, nobody has made that call. It is then *made up* with the metric
 of the last skipped epoch.
 
-After a kill of all nodes, the model goes back to a checkpoint, but the state does not. So a script with one call in each
-epoch takes over each cut only when it reaches the call that has made that cut.
+After a kill of all nodes, the model goes back to a checkpoint, but the state does not. So a script with one call in
+each epoch takes over each cut only when it reaches the call that has made that cut.
 """
 
 from __future__ import annotations

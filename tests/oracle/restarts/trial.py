@@ -144,7 +144,8 @@ class Cluster:
                         note["model"] = self._final_model(name)
                     await self._delay(name, note)
                 if not writer.is_closing():
-                    del self._waiting[name]
+                    if self._waiting.get(name) is writer:  # else a stop has ended this script, and the next one waits
+                        del self._waiting[name]
                     writer.write(b"%d\n" % note["stamp"])
 
     def _note(self, name: str, point: str, epoch: int = -1, **values: object) -> Note:
@@ -257,6 +258,7 @@ class Cluster:
         """Start these nodes, and let the scripts go on once all of them run."""
         self._held |= set(names)
         for name in names:
+            self._waiting.pop(name, None)
             options = ["--auto", f"--output={self._nodes.folder / 'out' / name}", f"--listen={self._addresses[name]}"]
             options += ["--checkpoint-interval=0", "--max-slowdown=100"]
             # Earlier releases always replay.

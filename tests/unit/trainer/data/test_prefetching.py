@@ -1,4 +1,4 @@
-"""A prefetching thread gets its batches from the thread that waits for them, and never hangs."""
+"""A prefetching thread gets its batches from the training thread, is one batch ahead, and never hangs."""
 
 from __future__ import annotations
 
@@ -23,14 +23,27 @@ def _without_earlier_threads(monkeypatch):
     monkeypatch.setattr(prefetching, "PATIENCE_S", 1000)
 
 
-def prefetch(take, count=1):
+class Source:
+    """A pass whose batches are the results of `take`. load: returns the loading of the next one."""
+
+    def __init__(self, take, load=lambda: None):
+        self._take, self._load, self.feed = take, load, prefetching.Feed(self.take)
+
+    def take(self):
+        return self._take(), self._load()
+
+    def next(self):
+        return self._take() if prefetching.trains() else self.feed.next()
+
+
+def prefetch(take, count=1, load=lambda: None):
     """Start a thread that puts its batches, or the type of its error, into a queue; return thread and queue."""
-    ready = queue.Queue()
+    ready, source = queue.Queue(), Source(take, load)
 
     def fill():
         try:
             for _ in range(count):
-                ready.put(prefetching.on_demand(take))
+                ready.put(source.next())
         except (OSError, StopIteration) as error:
             ready.put(type(error))
 
@@ -45,12 +58,42 @@ def failing(error):
     return take
 
 
-def test_each_batch_is_taken_by_the_waiting_thread_and_none_ahead():
+def forwarded(first, count):
+    second = queue.Queue(1)
+
+    def forward():
+        for _ in range(count):
+            second.put(first.get())
+
+    threading.Thread(target=forward, daemon=True).start()
+    return second
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_each_batch_is_taken_by_the_training_thread_and_exactly_one_ahead(stages):
     takers = []
-    _, ready = prefetch(lambda: takers.append(threading.get_ident()), 200)
+    _, ready = prefetch(lambda: takers.append(threading.get_ident()) or len(takers), 300)
+    ready = ready if stages == 1 else forwarded(ready, 300)
     for count in range(1, 201):
-        ready.get()
-        assert takers == [threading.get_ident()] * count
+        assert ready.get() == count
+        assert takers == [threading.get_ident()] * (count + 1)
+
+
+def test_the_thread_loads_a_further_batch_while_the_script_is_away():
+    loaders = queue.Queue()
+    loads = iter(lambda: loaders.put(threading.get_ident()), "never")
+    thread, ready = prefetch(int, 9, lambda: prefetching.Loading(loads))
+    ready.get()
+    assert loaders.get(timeout=60) == thread.ident
+
+
+def test_an_item_is_loaded_once_and_its_error_is_raised_when_it_is_taken():
+    numbers = map(int, ["1", "x", "3"])
+    (first := prefetching.Loading(numbers)).run()
+    (second := prefetching.Loading(numbers)).run()
+    assert (next(first), next(prefetching.Loading(numbers))) == (1, 3)
+    with pytest.raises(ValueError, match="'x'"):
+        next(second)
 
 
 def test_an_error_of_the_loader_reaches_the_prefetching_thread():
@@ -88,13 +131,14 @@ def without_waiting(ready):
 def test_a_script_that_polls_its_queue_gets_its_batches(poll, waits):
     thread, ready = prefetch(threading.get_ident, waits + 2)
     assert [ready.get() for _ in range(waits)] == [threading.get_ident()] * waits
-    assert [poll(ready), poll(ready)] == [thread.ident] * 2
+    # Once the script has waited, each `get` takes the next batch.
+    assert [poll(ready), poll(ready)] == [threading.get_ident() if waits else thread.ident] * 2
     assert prefetch(threading.get_ident)[1].get() == threading.get_ident()
 
 
 def test_a_script_may_log_the_size_of_its_queue():
     _, ready = prefetch(threading.get_ident, 100)
-    assert {(ready.qsize(), ready.get()) for _ in range(100)} == {(0, threading.get_ident())}
+    assert {(ready.qsize() <= 1, ready.get()) for _ in range(100)} == {(True, threading.get_ident())}
 
 
 def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
@@ -102,7 +146,7 @@ def test_a_thread_that_trains_takes_its_own_batches_although_it_fills_a_queue():
 
     def train():
         prefetching.note_training()
-        results.put(prefetching.on_demand(threading.get_ident))
+        results.put(Source(threading.get_ident).next())
 
     (thread := threading.Thread(target=train)).start()
     assert results.get() == thread.ident
@@ -153,5 +197,5 @@ def test_a_long_computation_is_no_wait_for_the_thread(monkeypatch):
 def test_two_threads_may_fill_one_queue():
     ready = queue.Queue()
     for _ in range(2):
-        threading.Thread(target=lambda: ready.put(prefetching.on_demand(threading.get_ident)), daemon=True).start()
+        threading.Thread(target=lambda: ready.put(Source(threading.get_ident).next()), daemon=True).start()
     assert [ready.get(), ready.get()] == [threading.get_ident()] * 2
