@@ -6,7 +6,8 @@
 # Without TORCH_INDEX_URL torch comes from wherever pip is configured to look. Where that index offers only the CUDA build
 # (gigabytes), name PyTorch's index of CPU wheels; name one of its CUDA indexes for a GPU image. torch then comes from that
 # index alone. TORCH_VERSION takes the place of the version in constraints.txt, for an index that lacks it.
-# WITH_COMPILER=1 adds the C and C++ compilers that torch.compile and Triton call at run time.
+# Give a GPU image --build-arg WITH_COMPILER=1. That adds the C and C++ compilers that torch.compile and Triton call at run
+# time, which recent versions of torch also do for some plain operators on CUDA.
 
 FROM python:3.11-slim AS build
 ARG TORCH_INDEX_URL=""

@@ -75,7 +75,9 @@ class SummedLoss:
 
         @Patch.CLIPPING.over(owner, name)
         def shrinking(*given: Any, **named: Any) -> Any:
-            if torch.compiler.is_compiling() or self._expected is None:
+            if torch.compiler.is_compiling():
+                self._expected = None  # the compiled code repeats this, so that its step is not compared
+            if self._expected is None:
                 return shrink(*given, **named)
             expected = self._expected / self._size()
             result = shrink(*given, **named)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 from typing import Any
 
@@ -14,7 +14,12 @@ MAX_OBJECTS, MAX_ITEMS = 20_000, 500
 
 def weight_shapes(model: torch.nn.Module) -> set[tuple[int, ...]]:
     """Return the shapes by which `has_weight` recognizes a copy of this model."""
-    shapes = {tuple(weight.shape) for weight in model.parameters() if not torch.nn.parameter.is_lazy(weight)}
+    return shapes_of(model.parameters())
+
+
+def shapes_of(weights: Iterable[torch.Tensor]) -> set[tuple[int, ...]]:
+    """Like `weight_shapes`, for some of a model's parameters."""
+    shapes = {tuple(weight.shape) for weight in weights if not torch.nn.parameter.is_lazy(weight)}
     return {shape for shape in shapes if len(shape) > 1} or shapes  # any list may be as long as a bias
 
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from adpsgd_node.system.file_sync import sync_file, sync_folder, write_atomically
+
 SAVES_FILE = "saves.jsonl"
 FORMAT = 1
-MAX_FILE_BYTES = 2 << 20
+MAX_FILE_BYTES = 3 << 20
 """Size of the record, about 8,000 saves, at which its older half is dropped."""
 MAX_NUMBER = 1 << 60
 
@@ -27,7 +28,7 @@ class Save:
 
     weights: list[str]
     optimizer: list[str]
-    """Digests of the weights and of the optimizers' state: as they were, and rounded to 16 bits."""
+    """Digests of the weights and of the optimizers' state, for each sample: as it was, and rounded to 16 bits."""
     steps: int = 0
     samples: int = 0
     extra: int = 0
@@ -48,9 +49,16 @@ def add_save(folder: Path, save: Save) -> None:
         file.write(_line(save))
         is_full = file.tell() > MAX_FILE_BYTES
     if is_full:
-        saves, temporary = read_saves(folder), folder / f".{SAVES_FILE}.tmp"
-        temporary.write_text("".join(map(_line, [*saves[:1], *saves[len(saves) // 2 :]])))
-        os.replace(temporary, folder / SAVES_FILE)
+        saves = read_saves(folder)
+        with write_atomically(folder / SAVES_FILE, folder / f".{SAVES_FILE}.tmp") as shorter:
+            shorter.write("".join(map(_line, [*saves[:1], *saves[len(saves) // 2 :]])).encode())
+
+
+def sync_saves(folder: Path) -> None:
+    """Sync the record to the disk. Raises `OSError`."""
+    with (folder / SAVES_FILE).open("a") as file:
+        sync_file(file.fileno())
+    sync_folder(folder)
 
 
 def read_saves(folder: Path) -> list[Save]:
@@ -86,4 +94,6 @@ def _line(save: Save) -> str:
 def _is_sound(save: Save) -> bool:
     numbers = save.steps, save.samples, save.extra, save.epochs, save.loop_start or 0, save.loop_epochs, save.target
     are_counts = all(type(number) is int and 0 <= number < MAX_NUMBER for number in numbers)
-    return are_counts and save.extra <= save.samples and type(save.weights) is type(save.optimizer) is list
+    are_lists = type(save.weights) is type(save.optimizer) is list
+    are_digests = are_lists and all(type(digest) is str for digest in (*save.weights, *save.optimizer))
+    return are_counts and are_digests and save.extra <= save.samples

@@ -37,7 +37,7 @@ from adpsgd_node.errors import (
     SchemaMismatchError,
 )
 from adpsgd_node.model_buffer import SharedModelBuffer, StagedModelBuffer
-from adpsgd_node.resume.fingerprint import Fingerprint
+from adpsgd_node.resume.fingerprint import OF_FIRST_ROWS, Fingerprint
 from adpsgd_node.trainer.algorithms.baselines.common_state import common_state
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import listener_of
@@ -193,7 +193,13 @@ def join(
     fingerprint = Fingerprint(parameters, optimizers)
     training = replace(training, fingerprint=fingerprint)
     digests = fingerprint.at_join
-    ready = Ready(adopt_frozen=adopt_frozen, weights=digests.weights[0], optimizer=digests.optimizer[0])
+    ready = Ready(
+        adopt_frozen=adopt_frozen,
+        weights=digests.weights[0],
+        optimizer=digests.optimizer[0],
+        first_weights=digests.weights[OF_FIRST_ROWS],
+        first_moments=digests.optimizer[OF_FIRST_ROWS],
+    )
 
     attempt = _JoinAttempt(call, inventory, rank)
     try:

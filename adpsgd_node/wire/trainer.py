@@ -229,6 +229,9 @@ class Ready:
     weights: str = ""
     optimizer: str = ""
     """Digests of the script's own weights and optimizer state, by which `resume.saves` recognizes its checkpoints."""
+    first_weights: str = ""
+    first_moments: str = ""
+    """The same of their first rows only, which do not depend on the number of ranks."""
 
 
 @dataclass(frozen=True, slots=True)

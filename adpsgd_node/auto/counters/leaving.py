@@ -32,7 +32,7 @@ from adpsgd_node.resume.snapshot import MAX_DATA_BYTES
 from adpsgd_node.source.liveness import dead_variables
 from adpsgd_node.source.loop_names import LoopNames
 from adpsgd_node.source.syntax import SOURCES, walk
-from adpsgd_node.trainer.checkpoint.optimizer_state import given_of
+from adpsgd_node.trainer.checkpoint.optimizer_state import settings_of
 from adpsgd_node.trainer.loop import Loop
 
 SAMPLED_TENSORS = 16
@@ -167,7 +167,7 @@ class EpochLeaving:
         loop, site = self._loop, stack.loops[0].site if stack.loops else None
         fields = (item for scheduler in loop.rates.schedulers() for item in vars(scheduler).items())
         numbers = sorted(repr(item) for item in fields if type(item[1]) in (int, float) and item[0][0] != "_")
-        return _digest(site and site.length, numbers, [given_of(optimizer) for optimizer in loop.training.optimizers])
+        return _digest(site and site.length, numbers, list(map(settings_of, loop.training.optimizers)))
 
     def _plan(self, first: Epoch) -> None:
         """Choose the epochs to leave, which must be the same on all ranks, and say so."""

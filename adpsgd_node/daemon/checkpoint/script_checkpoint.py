@@ -31,6 +31,7 @@ class ScriptCheckpoint:
     def read(self, ready: Ready | None = None) -> None:
         """Read the record from the disk. ready: the message of a script that has joined since the last call."""
         saves, ready = read_saves(self._folder), ready or self._ready
+        ready = ready and _as_recorded(ready, saves)
         self.loaded = None if ready is None else find_save(saves, ready.weights, ready.optimizer)
         self._latest, self._ready = saves[-1] if saves else None, ready
 
@@ -70,3 +71,14 @@ class ScriptCheckpoint:
             loop_start=() if known is None or known.loop_start is None else (known.loop_start,),
             loop_epochs=0 if known is None else known.loop_epochs,
         )
+
+
+def _as_recorded(ready: Ready, saves: list[Save]) -> Ready:
+    """Use the digests of the first rows where only these are known, as after a change in the number of ranks."""
+    weights = {digest for save in saves for digest in save.weights}
+    moments = {digest for save in saves for digest in save.optimizer}
+    if ready.weights not in weights and ready.first_weights in weights:
+        ready = replace(ready, weights=ready.first_weights)
+    if ready.optimizer not in moments and ready.first_moments in moments:
+        ready = replace(ready, optimizer=ready.first_moments)
+    return ready

@@ -107,7 +107,7 @@ class TrainedEpochs:
                 raise UnrepeatableError(obstacle)
             epoch.changes = before.changes()
             self._host.save_loop(epoch, before)
-            after_pass, self._model, self._random = self._model, self._host.model_digest(), _random_digest()
+            after_pass, self._model, self._random = self._model, self._host.model_digest(), self._random_digest()
             self._plateau_calls = self._host.plateau_calls()
             # A checkpoint from the end of the pass lacks what the script has then done to the model, such as pruning.
             epoch.least_progress += after_pass != self._model
@@ -118,7 +118,7 @@ class TrainedEpochs:
             return
         if (self._model, self._plateau_calls) != (self._host.model_digest(), self._host.plateau_calls()):
             raise UnrepeatableError("the code before its training pass changes the model, or a ReduceLROnPlateau")
-        is_random = self._random != _random_digest()
+        is_random = self._random != self._random_digest()
         changed = ((path, value) for path, value in self._settings.items() if before.get(path, value) != value)
         epoch.next_settings = [(path, None if is_random else value) for path, value in changed]
 
@@ -134,6 +134,8 @@ class TrainedEpochs:
 
     @contextlib.contextmanager
     def _reading(self, epoch: Epoch) -> Iterator[None]:
+        if self._host.device.type == "cuda":  # CUDA spins while it waits, so the script's work would count as ours
+            torch.cuda.synchronize(self._host.device)
         began_s = time.thread_time()
         try:
             yield
@@ -170,7 +172,9 @@ class TrainedEpochs:
             self.record.add(Epoch(number=0, experiment=epoch.experiment, obstacle=obstacle, has_failed=True))
         raise ReplayError(f"the script must replay its trained epochs, as {obstacle}")
 
-
-def _random_digest() -> object:
-    _, key, position, *_ = np.random.get_state()
-    return random.getstate(), content.digest(key), position, content.digest(torch.default_generator)
+    def _random_digest(self) -> object:
+        _, key, position, *_ = np.random.get_state()
+        device = self._host.device
+        state_of = getattr(getattr(torch, device.type, None), "get_rng_state", None)
+        of_device = None if state_of is None else content.digest(state_of(device))
+        return random.getstate(), content.digest(key), position, content.digest(torch.default_generator), of_device

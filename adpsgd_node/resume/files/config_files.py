@@ -6,6 +6,7 @@ import contextlib
 import glob
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import Collection, Iterator
@@ -20,6 +21,8 @@ MAX_READS, MAX_READS_OF_A_KIND = 1024, 32
 
 _SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".py")
 """Outside the project, only these count. Libraries read many other files there, such as tokens and host names."""
+_CONFIG_MAP_FOLDER = re.compile(r"/\.\.\d{4}(_\d\d){5}\.\d+/")
+"""Kubernetes keeps the files of a ConfigMap in such a hidden folder, and links to them from the folder above."""
 _OF_THE_MACHINE = ("/proc/", "/sys/", "/dev/", "/etc/", "/run/", "/usr/share/", "/usr/lib/")
 
 
@@ -73,7 +76,8 @@ class ConfigFiles:
         found: dict[str, str] = {}
         # Data must not take the place of settings.
         for real in sorted(self._read, key=lambda path: (path not in given, not path.endswith(_SUFFIXES))):
-            path = given.get(real, real)  # as it was typed, since a link may lead elsewhere at the next start
+            # As it was typed, because a link may lead elsewhere at the next start.
+            path = given.get(real) or _CONFIG_MAP_FOLDER.sub("/", real)
             project = next((folder for folder in folders if folder != "/" and path.startswith(folder)), "")
             name = os.path.relpath(path, project or self.folder).replace("../", "")
             is_setting = project or (path.endswith(_SUFFIXES) and not path.startswith(_OF_THE_MACHINE))

@@ -30,6 +30,9 @@ from adpsgd_node.resume.files.open_files import OpenFile
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.system.source_files import is_installed
 
+MAX_PROBLEMS = 100
+"""Most warnings that wait to be shown."""
+
 _OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.")
 
 _OWN_OPENS = {"IPython.core.interactiveshell": "io_open", "tarfile": "bltn_open", "bz2": "_builtin_open"}
@@ -56,8 +59,8 @@ class FileWatch:
         self.listeners: list[Callable[[str, bool], None]] = []
         """Each gets the real path of a file, and whether the script writes it. Reads end when the script has joined."""
         self.files: KeptFiles | None = None
-        self.before_save: list[Callable[[], None]] = []
-        """Each is called before the script writes a file that may be a checkpoint."""
+        self.before_save: list[Callable[[object], None]] = []
+        """Each is called before the script writes a file that may be a checkpoint, with its content or None."""
         self.saves: Saves | None = None
         self.pid = 0
         """The process whose calls are reported. Forked workers inherit the replacements."""
@@ -67,12 +70,14 @@ class FileWatch:
     def save(self, save: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
         """Replace `torch.save(obj, f)` and safetensors' `serialize_file(tensors, filename)`."""
         target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
-        self._report(self._announce_save)
+        content = given[0] if given else named
+        self._report(lambda: self._announce_save(content))
         with contextlib.ExitStack() as call:
             self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
             result = save(*given, **named)
         if self.saves is not None:
-            self.saves.saved(given[0] if given else named, target)
+            with self._never_failing():
+                self.saves.saved(content, target)
         return result
 
     def open(self, open_: Callable[..., Any], /, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
@@ -93,18 +98,19 @@ class FileWatch:
                     raise
             return open_(file, mode, *given, **named)
         if "b" in mode and "a" not in mode:
-            self._report(self._announce_save)
+            self._report(lambda: self._announce_save(None))
         change = Change.APPEND if "a" in mode else Change.MODIFY if "r" in mode else Change.OVERWRITE
         is_refused = "x" in mode and self._is_taken(_real_path(file))
         with contextlib.ExitStack() as call:
             path = None if is_refused else self._report(lambda: self._change(call, _real_path(file), change))
             opened = open_(file, mode, *given, **named)
-        if path and files is not None:
-            files.opened(opened, OpenFile.of(path, opened, mode, by_library=_is_called_by_library()))
-        elif path is not None and files is not None and files.protects and not os.fstat(opened.fileno()).st_size:
-            files.opened_draft(os.path.realpath(f"/proc/self/fd/{opened.fileno()}"))
-        if self.saves is not None and "w" in mode and "b" in mode:
-            self.saves.opened(opened)
+        with self._never_failing():
+            if path and files is not None:
+                files.opened(opened, OpenFile.of(path, opened, mode, by_library=_is_called_by_library()))
+            elif path is not None and files is not None and files.protects and not os.fstat(opened.fileno()).st_size:
+                files.opened_draft(os.path.realpath(f"/proc/self/fd/{opened.fileno()}"))
+            if self.saves is not None and "w" in mode and "b" in mode:
+                self.saves.opened(opened)
         return opened
 
     def rename(self, rename: Callable[..., None], /, src: Any, dst: Any, **folders: int | None) -> None:
@@ -198,13 +204,28 @@ class FileWatch:
             return None
         self._reporting.add(thread := threading.get_ident())
         try:
-            return report()
+            with self._never_failing():
+                return report()
+            return None
         finally:
             self._reporting.discard(thread)
 
-    def _announce_save(self) -> None:
-        for listener in list(self.before_save):
-            listener()
+    @contextlib.contextmanager
+    def _never_failing(self) -> Iterator[None]:
+        """Turn an error of the node into a warning, so that the script can write its file, as after a GPU's failure."""
+        try:
+            yield
+        except Exception as error:
+            if self.files is not None and len(self.files.problems) < MAX_PROBLEMS:
+                self.files.problems.append(
+                    f"cannot keep track of one of the script's files ({type(error).__name__}: {error}). A restart may "
+                    "overwrite that file, or not know it as a checkpoint of this run"
+                )
+
+    def _announce_save(self, content: object) -> None:
+        if self.before_save and not _has_fake_tensors():
+            for listener in list(self.before_save):
+                listener(content)
 
     def _notify(self, path: str, *, writes: bool) -> None:
         for listener in self.listeners if path else ():
@@ -266,6 +287,12 @@ def _is_folder(path: str) -> bool:
 
 def _is_missing(target: Any) -> bool:
     return isinstance(target, str | bytes | os.PathLike) and not os.path.exists(target)
+
+
+def _has_fake_tensors() -> bool:
+    """Return whether no tensor can be read, as while torch.compile writes its cache."""
+    guards = sys.modules.get("torch._guards")
+    return hasattr(guards, "active_fake_mode") and guards.active_fake_mode() is not None  # type: ignore[union-attr]
 
 
 def _is_called_by_library() -> bool:

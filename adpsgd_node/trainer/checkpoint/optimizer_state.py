@@ -96,6 +96,11 @@ def given_of(optimizer: Optimizer) -> list[dict[str, str]]:
     return _given.get(optimizer, [])
 
 
+def settings_of(optimizer: Optimizer) -> list[dict[str, str]]:
+    """Like `given_of`, but the same whether or not the script has loaded a checkpoint of its own."""
+    return [{key: value for key, value in settings.items() if key != _RESUMED} for settings in given_of(optimizer)]
+
+
 def keep_changes(optimizer: Optimizer, entry: Mapping[str, Any], *, schedulers: bool) -> tuple[dict[str, str], bool]:
     """Write the settings that the script has changed since the checkpoint into an optimizer's saved state.
 

@@ -33,7 +33,9 @@ class ScriptPlace:
     def watch_saves(self, folder: str, fingerprint: Fingerprint | None, *, has_resumed: bool) -> None:
         """Begin to record the script's saves, on rank 0 of a node that keeps files; see `SaveWatch`."""
         if folder and fingerprint is not None:
-            self._watch = SaveWatch(Path(folder), fingerprint, self._of_save, has_resumed=has_resumed)
+            self._watch = SaveWatch(
+                Path(folder), fingerprint, self._of_save, lambda: self._steps.made, has_resumed=has_resumed
+            )
 
     def run_began(self) -> None:
         """Note the run's counts apart from this node's. The daemon adds this node's latest steps only with a delay."""

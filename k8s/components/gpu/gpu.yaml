@@ -26,3 +26,8 @@ spec:
               cpu: "8"
               memory: 32Gi
               nvidia.com/gpu: "1"
+      volumes:
+        # torch.compile keeps its cache here, and a pod that exceeds the limit is evicted.
+        - name: tmp
+          emptyDir:
+            sizeLimit: 20Gi
