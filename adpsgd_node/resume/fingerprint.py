@@ -32,7 +32,9 @@ class Fingerprint:
         self.optimizers = optimizers
         self.parameters = parameters
         self.waited_s = 0.0
-        """How long all reads have waited for the copy from the device, and so for the work in its queue."""
+        """How long the latest read has waited for its copy from the device, and so for the work in its queue."""
+        self.busy_s = 0.0
+        """The processor time of that read, without the wait, in which CUDA spins."""
         self._sampled = parameters[:: -(len(parameters) // MAX_TENSORS + 1)]
         self.at_join = self.read()
         """What the script has created or loaded, before the node could replace it."""
@@ -43,14 +45,23 @@ class Fingerprint:
 
     def read(self) -> Save:
         """Return the present digests of both samples, the unrounded one first in each. This waits for the device."""
+        began_s = time.thread_time()
         samples = [
             [take(tensor) for tensor in tensors]
             for tensors in (_dense(self._sampled), _dense(self._moments()))
             for take in (_spread, _first_row)
         ]
-        values = self._to_host([part for sample in samples for part in sample])
-        sizes = [sum(map(len, sample)) for sample in samples]
-        weights, first_weights, moments, first_moments = map(_digests, values.split_with_sizes(sizes))
+        parts = _joined([part for sample in samples for part in sample])
+        self.busy_s = time.thread_time() - began_s
+
+        began_s = time.monotonic()
+        on_host = [part.to("cpu", torch.float32) for part in parts]
+        self.waited_s = time.monotonic() - began_s
+
+        began_s = time.thread_time()
+        sizes = [sum(part.numel() for part in sample) for sample in samples]
+        weights, first_weights, moments, first_moments = map(_digests, torch.cat(on_host).split_with_sizes(sizes))
+        self.busy_s += time.thread_time() - began_s
         return Save(weights=weights + first_weights, optimizer=moments + first_moments)
 
     def _moments(self) -> list[Tensor]:
@@ -75,15 +86,12 @@ class Fingerprint:
             stride += 1
         return moments[::-stride]
 
-    def _to_host(self, parts: list[Tensor]) -> Tensor:
-        """Return these values in a row, by one copy unless they lie on several devices."""
-        if not parts:
-            return torch.zeros(0, device="cpu")
-        joined = [torch.cat(parts)] if len({part.device for part in parts}) == 1 else parts
-        began_s = time.monotonic()
-        on_host = [part.to("cpu", torch.float32) for part in joined]
-        self.waited_s += time.monotonic() - began_s
-        return torch.cat(on_host)
+
+def _joined(parts: list[Tensor]) -> list[Tensor]:
+    """Return these values as one tensor, which takes only one copy, unless they lie on several devices."""
+    if not parts:
+        return [torch.zeros(0, device="cpu")]
+    return [torch.cat(parts)] if len({part.device for part in parts}) == 1 else parts
 
 
 def _digests(values: Tensor) -> list[str]:

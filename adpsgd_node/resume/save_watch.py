@@ -26,7 +26,7 @@ from adpsgd_node.resume.model_copy import has_weight, shapes_of
 from adpsgd_node.resume.saves import Save, add_save, sync_saves
 from adpsgd_node.source.frames import frames
 
-FREE_S, SHARE = 0.2, 0.002
+FREE_S, SHARE = 0.2, 0.01
 """Seconds in a budget, and the part of the script's time beyond these. Some scripts read their learning rate by
 `state_dict` at each step, or write an image."""
 
@@ -97,14 +97,12 @@ class SaveWatch:
         steps = self._own_steps()
         is_in_each_step = self._asked_at is not None and steps == self._asked_at + 1
         self._asked_at = steps
-        if not self._reading.has_time:
+        if not self._reading.has_time or not self._place():
             return
-        began_s, waited_s = time.monotonic(), self._fingerprint.waited_s
         self._note(reads_again=True)
-        self._reading.spent_s += time.monotonic() - began_s
-        # A script that saves waits for its device anyway.
-        if not is_in_each_step:
-            self._reading.spent_s -= self._fingerprint.waited_s - waited_s
+        self._reading.spent_s += self._fingerprint.busy_s
+        if is_in_each_step:  # else the script saves, and so waits for its device anyway
+            self._reading.spent_s += self._fingerprint.waited_s
         self._sync(always=False)
 
     def _note(self, *, reads_again: bool) -> None:

@@ -27,6 +27,7 @@ import adpsgd_node
 from adpsgd_node.auto import backward_loss
 from adpsgd_node.trainer.node import note_loss
 from support import sim_device
+from support.cost_meter import waits_for_device
 from support.framework_run import RunDaemon
 
 STEPS, BATCH = 70, 4
@@ -43,13 +44,8 @@ class Waits(TorchDispatchMode):
         self.found: list[tuple[int, str]] = []
 
     def __torch_dispatch__(self, operator: Any, types: Any, given: Any = (), named: Any = None) -> Any:
-        result, name = operator(*given, **(named or {})), operator.overloadpacket.__name__
-        on_host = {one.is_cpu for one in (*given, result) if isinstance(one, torch.Tensor)}
-        if name in ("copy_", "_to_copy"):
-            waits = len(on_host) == 2 and not (any(given[2:]) or (named or {}).get("non_blocking"))
-        else:
-            waits = False in on_host and name in ("_local_scalar_dense", "equal", "nonzero", "masked_select")
-        if waits:
+        result = operator(*given, **(named or {}))
+        if waits_for_device(operator, given, named, result):
             self.note()
         return result
 

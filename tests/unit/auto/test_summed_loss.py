@@ -41,6 +41,24 @@ def test_a_sum_shows_in_the_division_of_its_gradient(monkeypatch, before_step, i
     assert (summed.is_sum, summed.steps_left) == (is_sum, 0)
 
 
+def test_what_a_compiled_step_does_to_the_gradient_is_not_taken_for_a_division(monkeypatch):
+    for owner in (utils, utils.clip_grad, torch.amp.GradScaler):
+        for name in [name for name in vars(owner) if name.startswith(("clip_grad", "unscale_"))]:
+            monkeypatch.setattr(owner, name, getattr(owner, name))  # so that it is restored
+    weight = torch.ones(4, requires_grad=True)
+    summed, optimizer = SummedLoss(lambda function: function), torch.optim.SGD([weight])
+    summed.install()
+    summed.watch(optimizer)
+    clip = torch.compile(lambda: utils.clip_grad_norm_([weight], 0.001), backend="eager")
+    for _ in range(2):
+        (loss := 40 * weight.mean()).backward()
+        summed.backward(loss)
+        clip()
+        optimizer.step()
+        summed.step()
+    assert not summed.is_sum
+
+
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 def test_a_summed_cross_entropy_is_a_sum_without_any_division(reduction):
     summed = SummedLoss(lambda function: function)

@@ -32,6 +32,12 @@ def test_small_text_files_count_unless_they_are_written_cached_or_of_the_machine
     assert found(tmp_path, contents, ("job/history.json",)) == {name.removeprefix("job/") for name in counted}
 
 
+def test_a_file_of_a_config_map_has_the_name_of_its_link(tmp_path) -> None:
+    (tmp_path / "job/conf").mkdir(parents=True)
+    (tmp_path / "job/conf/net.yaml").symlink_to(hidden := "..2031_05_06_07_08_09.1234567890/net.yaml")
+    assert found(tmp_path, {f"job/conf/{hidden}": b"rate: 1"}) == {"conf/net.yaml"}
+
+
 def test_many_small_files_of_data_do_not_displace_the_settings(tmp_path) -> None:
     names = found(tmp_path, {f"job/{number % 4}/{number}.txt": b"1" for number in range(200)} | {"job/a.toml": b""})
     assert "a.toml" in names

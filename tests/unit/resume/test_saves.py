@@ -5,10 +5,8 @@ from __future__ import annotations
 import copy
 import os
 import pickle
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -126,14 +124,13 @@ def test_the_record_is_on_the_disk_before_the_model_is_written(script, tmp_path,
 def test_the_wait_for_a_device_limits_only_a_script_that_asks_in_each_step(
     script, tmp_path, monkeypatch, steps_between, recorded
 ):
-    clock, read = [time.monotonic()], script.fingerprint.read
+    read = script.fingerprint.read
 
     def waiting():
-        clock[0] += 1
-        script.fingerprint.waited_s += 1
-        return read()
+        save = read()
+        script.fingerprint.waited_s, script.fingerprint.busy_s = 1000, 0
+        return save
 
-    monkeypatch.setattr(save_watch, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     monkeypatch.setattr(script.fingerprint, "read", waiting)
     for _ in range(6):
         for _ in range(steps_between):
