@@ -51,6 +51,8 @@ class Site:
     """Whether the lap of a `for` loop before the present one has had all of its `length` values."""
     counted: int = 0
     """Number of values that the lap has had so far, including those that were left out."""
+    rounds: int = 0
+    """Number of these values that the script has really had."""
     per_step: int = 0
     """Number of values in an optimizer step; 0 until two steps in a row have had the same number."""
     per_micro_batch: int = 0
@@ -101,6 +103,7 @@ class Site:
         before, self.value = self.value, value
         if before is None or (value - before) * self.increment < 0:  # the script has set the counter back
             self.first, self.laps, self.counted, self.owed = value, self.laps + 1, 0, 0
+            self.rounds = 0
         elif not self.per_step:
             self.increment = value - before
         if not self.ticks:
@@ -113,6 +116,7 @@ class Site:
         left_out = SCRIPT.driver.left_out(self) if self.follows and SCRIPT.driver else 0
         self.value += left_out * self.increment
         self.counted += 1 + left_out
+        self.rounds += 1
         return left_out
 
     def stepped(self, step: int, left_out: int = 0) -> bool:

@@ -6,6 +6,8 @@ is imported before torch is.
 
 from __future__ import annotations
 
+import numbers
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -47,6 +49,24 @@ class Division:
     increments: tuple[Increment, ...]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rounds:
+    """This node's part of a `for` loop whose variable follows the run, as in `for i in range(0, len(rows), 32)`."""
+
+    own: int
+    whole: int
+    """The rounds that the script has had, and those that one machine would have had."""
+    length: int
+    increment: int
+
+    def scaled(self, divisor: Any, factors: Sequence[Any], *, weighted: bool) -> Any:
+        """Return a divisor times this part if it, or one of its factors, is the loop's length in rounds or in rows."""
+        lengths = [length for length in (divisor, *factors) if isinstance(length, numbers.Real)]
+        # Scripts round the number of batches up or down.
+        is_length = any(abs(length / unit - self.length) <= 1 for length in lengths for unit in (1, self.increment))
+        return divisor * self.own / self.whole if is_length and not weighted else divisor
+
+
 DIVISIONS: dict[str, Division] = {}
 """The divisions in all rewritten code, by the key of their divisor."""
 
@@ -55,7 +75,7 @@ shares: Shares | None = None
 
 _starts: dict[str, Start | None] = {}
 """Where the training was when each loop last began; None if the script had not joined."""
-_ended: dict[str, Share | None] = {}
+_ended: dict[str, Share | Rounds | None] = {}
 """For each loop that has ended since it last began, its share of an epoch; None if it has had no training pass."""
 
 
@@ -68,8 +88,17 @@ def begin(key: str) -> None:
 
 def end(key: str) -> None:
     """Note that a loop has ended, or was left by `break`."""
-    if not counter_hooks.is_compiling() and shares is not None and key in _starts:
-        _ended[key] = shares.since(_starts[key])
+    if not counter_hooks.is_compiling() and key in _starts:
+        _ended[key] = (shares and shares.since(_starts[key])) or _rounds_of(key)
+
+
+def _rounds_of(key: str) -> Rounds | None:
+    """Return this node's part of a loop that has ended; None unless its variable has left values out."""
+    if (site := SITES.get(key)) is None or not (site.length and site.increment) or site.value is None:
+        return None
+    if site.rounds == site.counted or site.counted <= 0:
+        return None
+    return Rounds(own=site.rounds, whole=site.counted, length=site.length, increment=abs(site.increment))
 
 
 def divisor(key: str, value: Any, *factors: Any) -> Any:

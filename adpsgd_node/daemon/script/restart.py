@@ -93,7 +93,8 @@ class ErrorLine:
             self._launcher_ends = True
         elif _ERROR.match(plain) and not self._launcher_ends:
             if plain == line or not self.text:  # other ranks fail because the first has
-                self.text = _COLOR.sub("", plain.decode("utf-8", "replace"))[:MAX_ERROR_LENGTH]
+                text = _COLOR.sub("", plain.decode("utf-8", "replace"))
+                self.text = text if len(text) <= MAX_ERROR_LENGTH else f"{text[: MAX_ERROR_LENGTH - 3]}..."
             self._followed = 0
         elif not self._launcher_ends:
             self._followed += 1

@@ -61,7 +61,7 @@ class LiveLine:
         loss = self._report.reading(now).loss
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
         self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
-        if speed_up := self._report.speed_up.summary():
+        if not node.failed and (speed_up := self._report.speed_up.summary()):
             self._output.tell(speed_up)
             EventLog("progress").info(f"{speed_up[0].lower()}{speed_up[1:-1]}")  # which a terminal does not show
         samples = Counter[str]()

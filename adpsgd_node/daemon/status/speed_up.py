@@ -147,7 +147,9 @@ class SpeedUp:
             return f"{fact}."
         if self._makes_all_steps:
             return f"{fact}. Each node has made all steps of the script."
-        if (no_op_s := self._no_op_s + self._unshared_s[0]) > max(self._finishing_s, (1 - SLOWER) * self._training_s):
+        no_op_s = self._no_op_s + self._unshared_s[0]
+        steps_have_saved_time = self._alone_s >= LOW * (self._training_s - self._no_op_s)
+        if steps_have_saved_time and no_op_s > max(self._finishing_s, (1 - SLOWER) * self._training_s):
             return f"{fact}. Steps that changed nothing took {duration(no_op_s)}."
         if self._alone_s / self._training_s >= SLOWER:
             return (

@@ -36,6 +36,24 @@ def run(counted: CountedScript, epoch: str, *, others: float = 2, **options: obj
     return [float(value) for value in counted.noted]
 
 
+@pytest.mark.parametrize(
+    ("numbers", "adds", "divisor"),
+    [
+        ("range(len(rows))", 1, "len(rows)"),
+        ("range(0, 10 * len(rows), 10)", 10, "(10 * len(rows))"),
+        ("range(0, 10 * len(rows), 10)", 1, "len(rows)"),
+    ],
+)
+def test_a_sum_over_a_loop_whose_variable_follows_the_run_has_its_mean(counted, numbers, adds, divisor):
+    body = summing(
+        "total = own = 0", f"total += {adds}.0; own += 1.0", f"note(total / {divisor})", f"for i in {numbers}"
+    )
+    body += "\nnote(own / 1000)"
+    counted.run(f"rows = range(40)\nfor epoch in range(3):\n{textwrap.indent(body, '    ')}\n", others=2)
+    assert counted.noted[::2] == pytest.approx([1] * 3)
+    assert counted.noted[3] < 0.03, "other nodes have made steps, and another divisor stays as it is"
+
+
 def summing(begins: str, adds: str, ends: str, header: str = "for batch in loader") -> str:
     return f"{begins}\n{header}:\n    train()\n    {adds}\n{ends}"
 
