@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from adpsgd_node.resume.files.file_watch import WATCHED
 from adpsgd_node.resume.fingerprint import Fingerprint
@@ -50,7 +51,7 @@ class SaveWatch:
         self,
         folder: Path,
         fingerprint: Fingerprint,
-        place: Callable[[], dict[str, int]],
+        place: Callable[[], dict[str, Any]],
         own_steps: Callable[[], int],
         *,
         has_resumed: bool,
@@ -111,7 +112,7 @@ class SaveWatch:
         # `ScriptMemory` warns of a folder that cannot be written.
         with self._lock, contextlib.suppress(OSError):
             # The nodes agree on a model when an epoch ends, and write it to memory that torch does not watch.
-            moment = self._own_steps(), place.get("epochs"), self._fingerprint.versions()
+            moment = self._own_steps(), place.get("epochs"), place.get("is_in_pass"), self._fingerprint.versions()
             is_known = moment == self._read_at and not reads_again
             digests = self._last if self._last is not None and is_known else self._fingerprint.read()
             save = Save(weights=digests.weights, optimizer=digests.optimizer, **place)

@@ -35,6 +35,8 @@ class Save:
     """The run's counters; see `Totals`."""
     epochs: int = 0
     """The run's epochs that the script had completed."""
+    is_in_pass: bool = False
+    """Whether the script was still in the pass of the last of these, and had yet to do what follows that pass."""
     loop_start: int | None = None
     """The value that the variable of the script's loop over epochs has in the run's first epoch, if that is known."""
     loop_epochs: int = 0
@@ -87,8 +89,11 @@ def find_save(saves: Sequence[Save], weights: str, optimizer: str) -> Save | Non
 
 
 def _line(save: Save) -> str:
+    fields = {"format": FORMAT, **asdict(save)}
+    if not save.is_in_pass:  # version 0.7.0 ignores a line with this field
+        del fields["is_in_pass"]
     # The line break comes first, so that a line which a kill has cut off does not damage the next one.
-    return "\n" + json.dumps({"format": FORMAT, **asdict(save)}, separators=(",", ":"))
+    return "\n" + json.dumps(fields, separators=(",", ":"))
 
 
 def _is_sound(save: Save) -> bool:

@@ -357,13 +357,19 @@ class ScriptMemory:
         return recent
 
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
-        if trains and (point.has_resumed or not snapshot.values or self._is_edited):
+        # A script that has replayed an epoch after resuming no longer has the data of its own checkpoint.
+        has_own_data = point.has_resumed and not self._has_replayed(point)
+        if trains and (has_own_data or not snapshot.values or self._is_edited):
             return True
         if snapshot.step and point.step:
             return point.step >= snapshot.step
         if snapshot.step or point.epoch < 0 or snapshot.epoch < 0:
             return trains and (not snapshot.step or point.progress >= snapshot.progress)
         return point.epoch >= snapshot.epoch
+
+    def _has_replayed(self, point: Point) -> bool:
+        """Return whether the script has begun at an earlier epoch, and so has changed its data since."""
+        return self._first_epoch is not None and self._first_epoch < point.epoch
 
     @property
     def is_catching_up(self) -> bool:
@@ -449,8 +455,7 @@ class ScriptMemory:
         # What the script has restored from a checkpoint of its own may be newer than the snapshot.
         own = {value.name: value for value in variables.capture() if point.has_resumed and not value.is_blank}
         # But if it has begun too early, as by `count // len(loader)`, its replay has changed these values since.
-        has_replayed = self._first_epoch is not None and self._first_epoch < point.epoch
-        own_is_newer = any(map(is_model, newer)) and not has_replayed
+        own_is_newer = any(map(is_model, newer)) and not self._has_replayed(point)
         prefers_own = point.has_resumed and (bool(why_no_best) or own_is_newer)
         has_own_best = prefers_own and any(value.role == Role.SCORE.value for value in own.values())
         restores_best = self._host.agree(not why_no_best and not has_own_best)

@@ -710,7 +710,7 @@ class Loop:
             header=host.header,
             edits=self.restored.edits,
             leads=not self.rank.index,
-            saved_epochs=self.restored.saved_epochs or 0,
+            saved_epochs=self.restored.saved_rounds,
             is_later_stage=passes.earlier_epochs > 0,
             point=point,
             is_leaving=lambda: self.is_leaving,

@@ -62,11 +62,18 @@ class Restored:
     edits: int = 0
     """See `Go.edits`."""
     saved_epochs: int | None = None
+    saved_in_pass: bool = False
     is_at_save: bool = False
     saved_progress: tuple[int, ...] = ()
     loop_start: int | None = None
     loop_epochs: int = 0
-    """See `Go` for these five; None stands for its empty values."""
+    """See `Go` for these six; None stands for its empty values."""
+
+    @property
+    def saved_rounds(self) -> int:
+        """The rounds of the loop over epochs whose changes, as by a scheduler, the script's own checkpoint has."""
+        epochs = self.saved_epochs or 0
+        return max(0, epochs - 1) if self.saved_in_pass else epochs
 
     def with_origin(self, go: Go) -> Restored:
         """Add what the daemon has said of the model and the run."""
@@ -76,6 +83,7 @@ class Restored:
             follows_counters=go.follows_counters,
             edits=go.edits,
             saved_epochs=next(iter(go.saved_epochs), None),
+            saved_in_pass=go.saved_in_pass,
             is_at_save=go.is_at_save,
             saved_progress=go.saved_progress,
             loop_start=next(iter(go.loop_start), None),

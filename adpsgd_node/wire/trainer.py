@@ -261,6 +261,8 @@ class Go:
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
     saved_epochs: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""
+    saved_in_pass: bool = False
+    """Its `Save.is_in_pass`."""
     is_at_save: bool = False
     """Whether the run's model is that of this checkpoint, so that the script has nothing to catch up with."""
     saved_progress: Annotated[tuple[int, ...], many(AS_IS, 2)] = ()

@@ -48,6 +48,8 @@ HARD_SEEDS_WITH_HABITS = {
     "a slice of the loader behind the node's checkpoint": 4138,
     "a schedule that is one step behind the run": 4150,
     "too early a resume in an earlier stage": 4178,
+    "too early a resume from a save after an epoch's last step": 5057,
+    "a resume that replays, and then trains an epoch again": 5094,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

@@ -16,8 +16,8 @@ def keep_loaded_settings(loop: Loop, epochs: Site | None) -> None:
 
     Call it at the script's first step. epochs: the variable of its loop over epochs; None if it has none.
     """
-    saved_epochs = loop.restored.saved_epochs
-    if epochs is None or saved_epochs is None or loop.passes.epoch >= saved_epochs:
+    saved_epochs = loop.restored.saved_rounds
+    if epochs is None or loop.passes.epoch >= saved_epochs:
         return
 
     def after_round() -> None:

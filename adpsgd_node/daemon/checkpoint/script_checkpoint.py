@@ -66,6 +66,7 @@ class ScriptCheckpoint:
         return replace(
             go,
             saved_epochs=() if self.loaded is None else (self.loaded.epochs,),
+            saved_in_pass=self.loaded is not None and bool(self.loaded.is_in_pass),
             is_at_save=self.loaded is not None and self.loaded.samples == samples and not go.donor,
             saved_progress=() if (save := self.loaded) is None else (save.samples - save.extra, save.target),
             loop_start=() if known is None or known.loop_start is None else (known.loop_start,),

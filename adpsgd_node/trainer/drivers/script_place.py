@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from adpsgd_node.core.loop.epoch_count import EpochCount
 from adpsgd_node.core.loop.start import EpochEvidence
@@ -49,12 +50,12 @@ class ScriptPlace:
             self._watch.close()
             self._watch = None
 
-    def _of_save(self) -> dict[str, int]:
+    def _of_save(self) -> dict[str, Any]:
         """Return the fields of a `Save` that say where the training is; none before the script's first real step."""
         if not self._steps.made:
             return {}
         run, passes, first = self._progress(), self._steps.passes, self.first_round
-        place = {
+        place: dict[str, Any] = {
             "steps": max(run.steps, self._others[0] + self._header.step),
             "samples": max(run.samples, self._others[1] + self._header.samples),
             "extra": max(0, run.extra_samples),
@@ -62,7 +63,9 @@ class ScriptPlace:
             "epochs": 0 if passes.current is None else passes.epoch + passes.current.closed,
         }
         if 0 < (passes.epoch + 1) * passes.epoch_samples <= place["samples"] - place["extra"]:
-            place["epochs"] = passes.epoch + 1  # the script saves after the epoch's last step, but within the pass
+            # The script may save after the epoch's last step, but within the pass.
+            place["is_in_pass"] = place["epochs"] <= passes.epoch
+            place["epochs"] = passes.epoch + 1
         if first is not None and first.value >= passes.first_epoch:
             place["loop_start"] = first.value - passes.first_epoch
         if first is not None and first.left:

@@ -426,7 +426,7 @@ class Rates:
             own_position=own_position,
             guess_steps=named and is_torch,
             span=span_of(scheduler),
-            saved_epochs=self._restored.saved_epochs or 0,
+            saved_epochs=self._restored.saved_rounds,
         )
         planned = functools.partial(schedule.planned_steps, scheduler)
         follower = Follower(
@@ -465,7 +465,7 @@ class Rates:
                 channel,
                 rate_is_edited=edited,
                 is_restored=self._is_restored(scheduler),
-                saved_epochs=self._restored.saved_epochs or 0,
+                saved_epochs=self._restored.saved_rounds,
             )
         )
 
