@@ -8,7 +8,8 @@
 - `flow` traces a round of the training loop into a `graph`, from which `uses` lists what the rate and the loss depend
   on. `habits` judges the other branches, and `stages` whether more training follows the loop.
 - `accumulation` finds the loops over micro-batches, and `micro_batch_uses` their indices and sums. `step_flow` extends
-  `flow` to such a step, and `divisible` has the list of what it may do. `gradient_hooks` reads a Trainer's hooks.
+  `flow` to such a step, and `divisible` has the list of what it may do. `branches` names the branches that it may
+  leave out until they run. `gradient_hooks` reads a Trainer's hooks.
 - `loop_data` chooses the variables that a restart must give back, from the `updates` in the `loop_code`. `places` reads
   and sets them.
 

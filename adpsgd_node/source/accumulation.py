@@ -48,6 +48,8 @@ class Candidate:
     """The inner loop's range, the gate's `i % n` or comparison, or the call of `accumulate`."""
     once: list[ast.stmt]
     """The statements that run once in a step, after its last micro-batch."""
+    gates: tuple[Any, ...] = ()
+    """The mark of a gate, and those of the gates that run in its place, as with and without a `GradScaler`."""
 
 
 class ModuleSource:
@@ -74,6 +76,14 @@ class ModuleSource:
         block = next(one for _, one in ast.iter_fields(parent) if isinstance(one, list) and statement in one)
         further = self.after(parent) if isinstance(parent, ast.With | ast.Try) else []
         return [*block[block.index(statement) + 1 :], *further]
+
+    def exclude_each_other(self, first: ast.AST, second: ast.AST) -> bool:
+        """Return whether one node is in the body of an `if`, and the other in its `else`."""
+        ways = [{node, *self.above(node)} for node in (first, second)]
+        shared = next(node for node in (first, *self.above(first)) if node in ways[1])
+        if not isinstance(shared, ast.If):
+            return False
+        return all(any(way.intersection(block) for way in ways) for block in (shared.body, shared.orelse))
 
     def calls(self, nodes: Iterable[ast.AST], method: str) -> bool:
         """Return whether these nodes call a method of torch, directly or through functions of the module."""
@@ -159,16 +169,36 @@ def _by_gate(source: ModuleSource, scope: Any, region: Loop | Function) -> Candi
     loops = [one for one in statements_of(region.body) if isinstance(one, Loop)]
     if any(source.calls(one.body, "backward") and source.calls(one.body, "step") for one in loops):
         return None  # a test after such a loop only uses up the gradients that are left
+    gates: dict[Any, list[ast.stmt]] = {}
+    number = None
+    for mark, own_number, once in _gates(source, region):
+        number = number or own_number
+        is_same_number = ast.dump(own_number) == ast.dump(number)
+        if is_same_number and all(source.exclude_each_other(mark, other) for other in gates):
+            gates[mark] = once
+    if not gates:
+        return None
+    return Candidate(
+        form=Form.GATE,
+        scope=scope,
+        region=region,
+        around=region,
+        number=number,
+        mark=next(iter(gates)),
+        once=[statement for once in gates.values() for statement in once],
+        gates=tuple(gates),
+    )
+
+
+def _gates(source: ModuleSource, region: Loop | Function) -> Iterator[tuple[Any, ast.expr, list[ast.stmt]]]:
+    """Yield each count of micro-batches on which a step may depend, with its number and the statements that do."""
     for test, once in _gated(source, region):
         counts = {ast.unparse(found[0]) for one in walk(region.body) if (found := incremented(one))} & reset(once)
         for node in with_definitions(test, region.body):
             is_count = isinstance(node, ast.Compare) and len(node.ops) == 1 and ast.unparse(node.left) in counts
             if is_modulo(node) or (is_count and is_pure(node)):
-                number = node.comparators[0] if is_count else node.right
-                return Candidate(
-                    form=Form.GATE, scope=scope, region=region, around=region, number=number, mark=node, once=once
-                )
-    return None
+                yield node, node.comparators[0] if is_count else node.right, once
+                break
 
 
 def _gated(source: ModuleSource, region: Loop | Function) -> Iterator[tuple[ast.AST, list[ast.stmt]]]:

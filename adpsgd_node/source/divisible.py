@@ -8,6 +8,8 @@
 
 `docs/reference/divided-steps.md` has the same list. The rules follow each value back through the trace of `step_flow`,
 across functions and modules, until they come to a variable that an earlier micro-batch or step has left behind.
+
+A *dormant* branch is one that has not run so far. The trace may leave it out; the caller must then notice when it runs.
 """
 
 from __future__ import annotations
@@ -66,21 +68,28 @@ class Verdict:
     """For each of `Uses.amounts` that gets the gradient's weight, whether it does so even if it is a whole number."""
     scales_by_sum: bool = False
     """Whether a sum goes into the gradient. The weight must then be a whole number, so that no count is rounded."""
+    left_out: frozenset[str] = frozenset()
+    """The dormant branches that were not read."""
 
 
-def judge(file: str, key: str, number: int, counters: Collection[str]) -> Verdict | None:
+def judge(file: str, key: str, number: int, counters: Collection[str], dormant: Collection[str] = ()) -> Verdict | None:
     """Check a loop against the list, during an optimizer step. Return None if no running loop leads to it.
 
     key: that of the candidate's region.
     number: the micro-batches of a whole step.
     counters: the keys of the statements whose variables follow the run.
+    dormant: the keys of the branches that may be left out.
     """
     if (found := _candidate_at(file, key)) is None:
         return None
     candidate, uses = found
     try:
-        trace = trace_step(running_frames()[::-1], candidate)
-        return None if trace is None else _Rules(trace, candidate, uses, file, number, counters).verdict()
+        while (trace := trace_step(running_frames()[::-1], candidate, dormant)) is not None:
+            rules = _Rules(trace, candidate, uses, file, number, counters)
+            if not (needed := rules.branches_to_read()):
+                return rules.verdict()
+            dormant = {*dormant} - needed
+        return None
     except Exception as error:  # as for deep nesting, or from a foreign object. Whole steps are always right
         return Verdict(obstacle=Obstacle(file, candidate.region.lineno, f"cannot be read by --auto ({error!r:.100})"))
 
@@ -133,7 +142,26 @@ class _Rules:
                 return Verdict(obstacle=obstacle)
         weighted = dict(self._uses.weighted_sums(self._is_of_batch)) | dict.fromkeys(self._scaling, True)
         sums = {at: weighted[amount] for at, amount in enumerate(self._uses.amounts) if amount in weighted}
-        return Verdict(sums=sums, scales_by_sum=bool(self._scaling))
+        left_out = frozenset(key for key, _ in self._trace.assumed.values())
+        return Verdict(sums=sums, scales_by_sum=bool(self._scaling), left_out=left_out)
+
+    def branches_to_read(self) -> set[str]:
+        """Return the branches that the trace has left out, although it proves nothing that they have not run.
+
+        A test for a period is sure to come true. And a test of the position in a step might hold on one machine, but
+        never in a divided step.
+        """
+        return {key for key, test in self._trace.assumed.values() if self._has_period(test) or self._has_position(test)}
+
+    def _has_period(self, test: Value) -> bool:
+        computed = reachable([test], lambda value: () if value.is_opaque else value.inputs())
+        return any(is_modulo(self._node(value)) and _starts([value]) for value in computed)
+
+    def _has_position(self, test: Value) -> bool:
+        return any(
+            start.key is self._candidate.mark or (self._restarts(start) and self._changes_in_step(start))
+            for start in _starts([test])
+        )
 
     # The list
 
@@ -195,7 +223,8 @@ class _Rules:
 
     def _position(self) -> Iterator[Obstacle]:
         for node in self._uses.other_uses_of_position():
-            yield Obstacle(self._file, node.lineno, "depends on the position of a micro-batch in its step")
+            if node not in self._trace.skipped:
+                yield Obstacle(self._file, node.lineno, "depends on the position of a micro-batch in its step")
         # A faster node, or one with extra samples, makes more steps in an epoch than the script's table has entries.
         keys = set(reachable(self._trace.indices, lambda value: () if is_modulo(self._node(value)) else value.inputs()))
         for use in self._uses.indices:
@@ -338,12 +367,18 @@ class _Rules:
             return False
         for value in reachable([event.value], lambda value: self._handed_on(value, event)):
             thing, node = value.known, self._node(value)
-            is_picked = isinstance(node, ast.Subscript) and getattr(node.slice, "value", "") == "params"
-            if is_picked or getattr(node, "attr", "") in _WEIGHTS or _are_weights(thing, self._addresses):
+            if _item_of(node) == "params" or self._hands_out_weights(node) or _are_weights(thing, self._addresses):
                 return True
             if isinstance(event.node, ast.Call) and value in event.value.data and _holds_weights(thing):
                 return True
         return False
+
+    def _hands_out_weights(self, node: Any) -> bool:
+        """Return whether an expression is one of the `_WEIGHTS`. A scaler or scheduler has a `state_dict`, too."""
+        if (name := getattr(node, "attr", "")) != "state_dict":
+            return name in _WEIGHTS
+        owners = map(self._trace.object_of, self._trace.values[node.value])
+        return any(owner is UNKNOWN or is_module(owner) or _holds_weights(owner) for owner in owners)
 
     def _handed_on(self, value: Value, event: Event) -> Sequence[Value]:
         """Return the inputs of a value through which it may be, or contain, a weight."""
@@ -351,6 +386,8 @@ class _Rules:
         if value is event.value:
             return value.data
         if value in self._of_loss or isinstance(node, ast.JoinedStr | ast.Compare):
+            return ()
+        if _item_of(node) == "param_groups":  # in an optimizer's `state_dict`, these have only settings and numbers
             return ()
         if type(self._trace.object_of(value)) is int:  # such as a counter in the dict that has the model
             return ()
@@ -406,19 +443,20 @@ class _Rules:
         )
 
     def _is_gate(self, test: Value, *, holds: bool) -> bool:
-        node, mark = self._node(test), self._candidate.mark
+        node = self._node(test)
         if getattr(node, "attr", "") == "sync_gradients":
             return holds
         if self._candidate.form is not Form.GATE or not isinstance(node, ast.Compare):
             return False
-        if not is_modulo(mark):
-            return ast.dump(node) == ast.dump(mark) and holds == isinstance(node.ops[0], ast.Eq | ast.GtE | ast.Gt)
-        wanted = next(use.wanted for use in self._uses.indices if use.is_gate)
-        is_same = {ast.dump(node.left), ast.dump(node.comparators[0])} == {ast.dump(mark), wanted and ast.dump(wanted)}
+        if ast.dump(node) in map(ast.dump, self._candidate.gates):
+            return holds == isinstance(node.ops[0], ast.Eq | ast.GtE | ast.Gt)
+        sides = {ast.dump(node.left), ast.dump(node.comparators[0])}
+        gates = ((use.modulo, use.wanted) for use in self._uses.indices if use.is_gate)
+        is_same = any(modulo and wanted and sides == {ast.dump(modulo), ast.dump(wanted)} for modulo, wanted in gates)
         return is_same and holds == isinstance(node.ops[0], ast.Eq)
 
     def _is_periodic(self, test: Value, *, holds: bool) -> bool:
-        """Return whether a test has this result at most once in a step, as `i % 100 == 0` or the gate."""
+        """Return whether a test has this result at most once in a step, as `i % 100 == 0`, `i == last` or the gate."""
         node = self._node(test)
         if self._is_gate(test, holds=holds):
             return True
@@ -428,11 +466,21 @@ class _Rules:
         if not isinstance(node.ops[0], ast.Eq | ast.NotEq) or not starts or not all(map(self._counts_steps, starts)):
             return False
         if not is_modulo(node.left):
-            return any(use.operand is node.left for use in self._uses.indices)
+            return self._is_one_index(test.selectors) or any(use.operand is node.left for use in self._uses.indices)
         modulus = self._modulus(node.left)
         return not (
             type(modulus) is int and modulus < self._number and any(start.key in self._indices for start in starts)
         )
+
+    def _is_one_index(self, parts: Sequence[Value]) -> bool:
+        """Return whether one of these values is an index plus a constant, and the others stay the same in a step."""
+        changing = [part for part in parts if any(start.key in self._indices for start in _starts([part]))]
+        if len(changing) != 1:
+            return False
+        value = changing[0]
+        is_sum = isinstance(getattr(self._node(value), "op", None), ast.Add | ast.Sub)
+        is_copy = isinstance(value, Assignment) or (value.logic == "and" and len(value.data) == 1)
+        return isinstance(value, Start) or ((is_sum or is_copy) and self._is_one_index(value.data))
 
     def _counts_steps(self, start: Start) -> bool:
         return start.key in self._indices or all(map(self._is_at_step, self._changes[start.key]))
@@ -468,6 +516,11 @@ def _builds_on_itself(store: Event) -> bool:
 
 def _name_of(node: ast.AST | None) -> str:
     return called_name(node) if isinstance(node, ast.Call) else ""
+
+
+def _item_of(node: ast.AST | None) -> object:
+    """Return the constant with which an expression picks an item; None for other expressions."""
+    return node.slice.value if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant) else None
 
 
 def _address(thing: Any) -> int:

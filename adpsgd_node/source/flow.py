@@ -21,7 +21,7 @@ from typing import Any
 from adpsgd_node.source.formula import as_numbers
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.graph import Assignment, Graph, Start, Value, combined, either, term_of
-from adpsgd_node.source.syntax import Loop, called_name, function_at, incremented, is_variable, key_of, walk
+from adpsgd_node.source.syntax import Loop, called_name, function_at, incremented, is_variable, key_of, outer_key, walk
 from adpsgd_node.source.values import (
     UNKNOWN,
     Namespace,
@@ -76,8 +76,13 @@ class Call:
     """The condition and the variables of each `return` so far."""
 
     def key(self, name: str) -> Hashable:
-        is_local = name in self.code.co_varnames and name not in self.code.co_cellvars
-        return self.route if is_local else self.code.co_filename, name
+        return (self.route, name) if self.is_local(name) else outer_key(self.code, name)
+
+    def is_local(self, name: str) -> bool:
+        """Return whether only this call sees a variable. The closures that the trace enters are of running calls."""
+        if name in self.code.co_cellvars:
+            return self.running is None
+        return name in self.code.co_varnames
 
 
 class Trace:
@@ -537,7 +542,7 @@ class Trace:
         if (source := function_at(code)) is None:
             return None
         arguments.apply_defaults()
-        unset = dict.fromkeys(code.co_varnames, UNKNOWN)
+        unset = dict.fromkeys((*code.co_varnames, *code.co_cellvars), UNKNOWN)
         call = Call(code, outer_variables(function).new_child(unset), (*caller.route, node))
         if at is not None:
             call.running, self._frames = self._frames[at], self._frames[at + 1 :]
@@ -558,7 +563,7 @@ class Trace:
             call.returns.append((self._path, self._variables | {_RESULT: self._new(None)}))
         self._merge(call.returns)
         self._call, self._path = caller, path
-        for name in {*call.code.co_varnames}.difference(call.code.co_cellvars):
+        for name in filter(call.is_local, (*call.code.co_varnames, *call.code.co_cellvars)):
             self._variables.pop(call.key(name), None)
         return self._variables.pop(_RESULT, Value())
 

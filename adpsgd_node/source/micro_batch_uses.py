@@ -84,6 +84,8 @@ class Uses:
         self.plain_sums_of_lists = {call for call in self._list_sums if [*map(is_variable, call.args)] == [True]}
         self.amounts = [amount for name, amount in self._increments if name not in self._indices] + [*self._list_sums]
         """The expressions that can be given the gradient's weight."""
+        self.after_backward = set(filter(self._follows_backward, self.amounts))
+        """Those of them that come after the backward passes of their micro-batch."""
 
     def is_sum_over_step(self, variable: ast.expr, amount: ast.expr) -> bool:
         """Return whether an increment can get the weight, and adds to a sum that begins again in each step."""
@@ -115,9 +117,9 @@ class Uses:
         direct = self._simple(one for block in blocks for one in statements_of(block, branches=False))
         return {*header, *reset(direct), *_receivers(walk(direct), "clear", "zero_")}
 
-    def follows_backward(self, node: ast.expr) -> bool:
-        """Return whether an expression comes after the backward passes of its micro-batch."""
-        return bool(self._backwards) and all(one.lineno < node.lineno for one in self._backwards)
+    def _follows_backward(self, node: ast.expr) -> bool:
+        backwards = [one for one in self._backwards if not self._source.exclude_each_other(one, node)]
+        return bool(backwards) and all(one.lineno < node.lineno for one in backwards)
 
     # Indices
 
@@ -166,7 +168,7 @@ class Uses:
             if node in seen or not (index := self._index_of(node)):
                 continue
             seen.update(ast.walk(node))
-            parent, is_gate = parents[node], parents[node] is candidate.mark
+            parent, is_gate = parents[node], parents[node] in candidate.gates
             is_left = getattr(parent, "left", None) is node
             if is_left and is_modulo(parent):
                 wanted = self._compared_with(parent) if node in each else None
@@ -197,7 +199,7 @@ class Uses:
             return any(self._is_inner_index(one) for one in nodes)
         is_periodic = any(is_modulo(one) and self._is_number(one.right) for one in nodes)
         return is_periodic or any(
-            one is candidate.mark or getattr(one, "attr", "") == "sync_gradients" for one in nodes
+            one in candidate.gates or getattr(one, "attr", "") == "sync_gradients" for one in nodes
         )
 
     def _is_inner_index(self, node: ast.AST) -> bool:

@@ -18,10 +18,11 @@ from types import CodeType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
 from adpsgd_node.source.accumulation import Candidate, Form
+from adpsgd_node.source.branches import branch_key
 from adpsgd_node.source.flow import CONTENT, Call, Trace, key_in
 from adpsgd_node.source.frames import Running, local_variables
 from adpsgd_node.source.graph import Assignment, Graph, Start, Value, reachable
-from adpsgd_node.source.syntax import Loop, assigned, called_name, last_name
+from adpsgd_node.source.syntax import Loop, assigned, called_name, last_name, outer_key, walk
 from adpsgd_node.source.values import (
     UNKNOWN,
     attributes_of,
@@ -62,19 +63,20 @@ class Event:
     order: int
 
 
-def trace_step(frames: Sequence[Running], candidate: Candidate) -> StepTrace | None:
+def trace_step(frames: Sequence[Running], candidate: Candidate, dormant: Collection[str]) -> StepTrace | None:
     """Trace the innermost running loop that has a candidate's micro-batches; None if there is no such loop.
 
     frames: the running functions during an optimizer step, the outermost first.
+    dormant: the keys of the branches that the trace leaves out.
     """
     loops = [(at, loop) for at, running in enumerate(frames) for loop in running.loops]
     while loops:
         at, loop = loops.pop()
         staged = _set_by_outer_loops(frames[: at + 1], loops)
-        first = StepTrace(frames[at:], candidate, staged, None)
+        first = StepTrace(frames[at:], candidate, staged, dormant, None)
         first.round(loop).close()
         if first.has_region:
-            second = StepTrace(frames[at:], candidate, staged, first)
+            second = StepTrace(frames[at:], candidate, staged, dormant, first)
             second.round(loop).close()
             return second
     return None
@@ -94,7 +96,12 @@ class StepTrace(Trace):
     max_depth, max_expressions = 16, 50_000
 
     def __init__(
-        self, frames: Sequence[Running], candidate: Candidate, staged: Collection[str], first: StepTrace | None
+        self,
+        frames: Sequence[Running],
+        candidate: Candidate,
+        staged: Collection[str],
+        dormant: Collection[str],
+        first: StepTrace | None,
     ) -> None:
         """staged: the names that are constant in this loop, but must rule out no branch."""
         super().__init__(frames, (), first)
@@ -126,7 +133,11 @@ class StepTrace(Trace):
         """The values that exist when an inner loop begins, and those of its variables that the step has set by then."""
         self.header: dict[Hashable, Value] = {}
         """The variables in the header of a loop with a gate, each with what the loop iterates over."""
-        self._candidate, self._staged = candidate, staged
+        self.assumed: dict[Value, tuple[str, Value]] = {}
+        """The constants that stand for tests with a dormant branch, each with that branch and the test's own value."""
+        self.skipped: set[ast.AST] = set()
+        """The nodes in the blocks of these branches."""
+        self._candidate, self._staged, self._dormant = candidate, staged, dormant
         self._is_inside = candidate.form is not Form.INNER_LOOP
         self._owners: dict[Value, Value] = {}
         """For an attribute, an item or the content of an object, that object."""
@@ -267,6 +278,9 @@ class StepTrace(Trace):
         return items if is_complete else [*items, Value(data=self._held(iterable))]
 
     def _branch(self, node: ast.If, condition: Value) -> bool:
+        if condition in self.assumed:
+            self.skipped.update(walk(node.orelse if condition.known else node.body))
+            return self._block(node.body if condition.known else node.orelse)
         # What both branches begin with does not depend on the test, as with a backward pass with and without `no_sync`.
         body, orelse = _without_no_sync(node.body), _without_no_sync(node.orelse)
         while body and orelse and ast.dump(body[0]) == ast.dump(orelse[0]):
@@ -392,7 +406,7 @@ class StepTrace(Trace):
         codes = {code: outer}
         for reader in (queue := [code]):
             variables, parts = _names_in(reader)
-            keys.update((reader.co_filename, name) for name in variables)
+            keys.update(outer_key(reader, name) for name in variables)
             names.update(parts)
             for thing in (codes[reader].get(name) for name in variables):
                 owners.add(id(thing))
@@ -445,7 +459,19 @@ class StepTrace(Trace):
         self._variables = kept | {key: before[key] for key in keys if key in before}
         return Value(data=parts)
 
+    def _test(self, node: ast.expr) -> Value:
+        value = super()._test(node)
+        if not self._dormant or not hasattr(node, "lineno"):  # the trace makes some tests up
+            return value
+        for holds in (True, False):
+            if (key := branch_key(self._call.code.co_filename, node, holds=holds)) in self._dormant:
+                self.assumed[constant := self._new(not holds)] = key, value
+                return constant
+        return value
+
     def _truth(self, value: Value) -> bool | None:
+        if value in self.assumed:
+            return bool(value.known)
         truth = super()._truth(value)
         return truth if truth is None or self._settings_of_stage.isdisjoint(reachable([value], Value.inputs)) else None
 

@@ -1,5 +1,7 @@
 """A loop either keeps whole steps, or gives each sample and task the weight that it has under plain Python.
 
+A branch that begins to run late may make one step inexact, and all later steps must then be whole.
+
 The model has a coordinate for each sample and task, so a step's gradient shows their weights. The loops run through the
 real rewriting, reading and weighting. A stand-in for the node chooses their parts.
 """
@@ -20,10 +22,11 @@ import torch
 
 from adpsgd_node.auto.counters import rewriting, site
 from adpsgd_node.auto.micro_batches.dividing import Dividing
+from adpsgd_node.auto.micro_batches.rare_branches import BRANCHES
 from adpsgd_node.auto.micro_batches.window import STEP, WINDOWS
 from adpsgd_node.source import frames
 from adpsgd_node.trainer.weighted_backward import backward_with
-from support.composed_loops import STEPS, TOOLS, ComposedLoop
+from support.composed_loops import LATE_STEP, STEPS, TOOLS, ComposedLoop
 from support.counted_script import run_code
 
 pytestmark = pytest.mark.extended
@@ -63,6 +66,7 @@ class Run:
         self._model, self._average = Coordinates(len(data), 0.0), Coordinates(len(data), 1.0)
         self.param_groups = [{"params": [self._model.weight], "lr": 0.0}]
         self.zero_grad = self._model.zero_grad
+        self.state_dict = {"state": {}, "param_groups": [{"params": [0], "lr": 0.0}]}.copy
         self._passes = SimpleNamespace(last_step=None, current=None, sizes=[len(data)])
         steps = SimpleNamespace(detached=False, no_op=False, tried=2, made=0)
         self._dividing = Dividing(SimpleNamespace(division=self, passes=self._passes, steps=steps), 1)
@@ -135,12 +139,18 @@ def fault_of(loop: ComposedLoop, rng: random.Random, path: Path, tools: ModuleTy
     data = [[MOST_ROWS * batch + row for row in range(rng.randint(1, MOST_ROWS))] for batch in range(STEPS * number)]
     parts = rng.sample(range(1, number + 1), number)
     plain = Run(number, data, parts).of(compile(loop.source, path, "exec"), tools)
+    BRANCHES.clear()
     run = Run(number, data, parts).of(compiled(path, loop.source), tools)
     if all(step.part == number for step in run.steps):
         if all(part.is_listed for part in loop.parts) or len(run.said) != 1 or "cannot be read" in run.said[0]:
             return f"stays whole, and says {run.said}"
         return "" if run.steps == plain.steps else "has other whole steps"
-    if run.said:
+    is_late = any(part.is_late for part in loop.parts)
+    if is_late:
+        is_whole = all(step.part == number for step in run.steps[LATE_STEP + 1 :])
+        if not is_whole or ["keeps running" in line for line in run.said] != [True]:
+            return f"has the parts {[step.part for step in run.steps]} with a late branch, and says {run.said}"
+    elif run.said:
         return f"was divided before it said {run.said}"
     weights = {sample: weight for step in plain.steps for sample, weight in step.weights.items()}
     trained = [sample for step in run.steps for sample in step.weights]
@@ -154,7 +164,8 @@ def fault_of(loop: ComposedLoop, rng: random.Random, path: Path, tools: ModuleTy
             wanted, rel=1e-9
         ):
             return f"has the weights {step.weights} instead of {wanted}"
-    if [step.average for step in run.steps[:STEPS]] != [step.average for step in plain.steps]:
+    exact = LATE_STEP if is_late else STEPS
+    if [step.average for step in run.steps[:exact]] != [step.average for step in plain.steps[:exact]]:
         return "advances its moving average at another pace"
     return ""
 

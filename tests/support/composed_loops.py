@@ -11,6 +11,7 @@ import textwrap
 from dataclasses import dataclass
 
 STEPS = 6
+LATE_STEP = 3
 
 TOOLS = """
 import contextlib, torch
@@ -66,11 +67,15 @@ class Part:
     setup: str = ""
     fresh: str = ""
     last: str = ""
+    after: str = ""
+    """Lines for each micro-batch that follow the gate."""
     is_listed: bool = False
     forms: tuple[str, ...] = ()
     """The only forms in which the part can stand; empty for all."""
     has_unit_sum: bool = False
     """Whether the weights of a step's samples add up to 1, however many there are."""
+    is_late: bool = False
+    """Whether the part is not listed, but stands in a branch that runs only from step `LATE_STEP` on."""
 
 
 def listed(each: str = "", **places) -> Part:
@@ -90,15 +95,27 @@ for i, rows in enumerate(loader):
     EACH
     if (i + 1) % n == 0:
         LAST
-        FRESH""",
+        FRESH
+    AFTER""",
     "or last": """FRESH
 for i, rows in enumerate(loader):
     is_due = i % n == n - 1 or i + 1 == len(loader)
     EACH
     if is_due:
         LAST
-        FRESH""",
+        FRESH
+    AFTER""",
     "continue": "FRESH\nfor i, rows in enumerate(loader):\n    EACH\n    if (i + 1) % n: continue\n    LAST\n    FRESH",
+    "two gates": """FRESH
+for i, rows in enumerate(loader):
+    if n < 0:
+        model(rows, 0).backward()
+        if (i + 1) % n == 0: optimizer.step()
+    else:
+        EACH
+        if (i + 1) % n == 0:
+            LAST
+            FRESH""",
     "pending": """FRESH
 i = 0
 for rows in loader:
@@ -109,7 +126,7 @@ for rows in loader:
         FRESH
         i = 0""",
 }
-_OVER_EPOCH = ("modulo", "or last", "continue")
+_OVER_EPOCH = ("modulo", "or last", "continue", "two gates")
 
 TASKS = {
     "one task": listed("task = 0"),
@@ -117,6 +134,7 @@ TASKS = {
     "cycle": listed("task = next(turns)", setup="turns = itertools.cycle(tasks)"),
     "generator": listed("task = next(turns)", setup="turns = tools.drain(tasks * 99)"),
     "long list": listed("task = turns.pop()", setup="turns = tasks * 99"),
+    "closure": listed("task = task_of(0)", setup="def task_of(i): return max(map(lambda _: tasks[i], [0]))"),
     "zipped": Part("task = zipped", forms=("zip",)),
     "indexed": Part("task = tasks[POSITION]"),
     "picked": Part("task = tools.pick(tasks, i)"),
@@ -146,6 +164,20 @@ TASKS = {
         fresh="drawn = torch.tensor(tasks).roll(step)",
     ),
     "from step 3": Part("task = int(step >= 3 and POSITION == 0)"),
+}
+
+_LAST_GROUP = {"setup": "rest = len(loader) % n\ntail = len(loader) - rest", "forms": _OVER_EPOCH}
+GUARDS = {
+    "no guard": listed(),
+    "not finite": listed("if not torch.isfinite(loss):\n    optimizer.zero_grad()\n    continue"),
+    "else of finite": listed("if loss.isfinite(): pass\nelse: model.zero_grad()"),
+    "notes the position": listed("if loss.isnan(): bad.append(POSITION)", setup="bad = []"),
+    "skip by index": listed("if step == 0 and i < had: continue", setup="had = 0", forms=_OVER_EPOCH),
+    "skip by count": listed("if skip > 0:\n    skip -= 1\n    continue", setup="skip = 0"),
+    "short last group": listed("if i >= tail: loss = loss * n / rest", **_LAST_GROUP),
+    "size of last group": listed("loss = loss * n / (n if i < tail else rest)", **_LAST_GROUP),
+    "has run": Part("if rows[0] < 6: loss = loss * 2.0 ** (POSITION)"),
+    "late position": Part("if step > 2 and POSITION > n - 2: loss = 2 * loss"),
 }
 
 _TOKENS = {"each": "tokens += len(rows)", "fresh": "tokens = 0", "has_unit_sum": True}
@@ -213,12 +245,24 @@ EXTRAS = {
     "meter for the log": listed("shown.add(loss.item())", setup="shown = tools.Meter()"),
     "average in each step": listed(last="tools.follow(average, model)"),
     "average that is off": listed("if n < 0: tools.follow(average, model)"),
+    "scale for the log": listed(
+        "scales.append(scaler.state_dict()['scale'])", setup="scales, scaler = [], torch.amp.GradScaler('cpu')"
+    ),
+    "rate for the log": listed("rates.append(optimizer.state_dict()['param_groups'][0]['lr'])", setup="rates = []"),
+    "saves": listed(
+        after="if i % 1000 == 0 or i == 2 * n: saved['model'] = model.state_dict()",
+        setup="saved = {}",
+        forms=("modulo", "or last"),
+    ),
     "average in tools": Part("tools.follow(average, model)"),
     "average in place": Part("average.weight.data.lerp_(model.weight.data, 0.5)"),
     "average by operators": Part("slow = average.weight.data\nslow += (model.weight.data - slow) / 2"),
-    "late average": Part("if step > 2: tools.follow(average, model)"),
+    "late average": Part(f"if step >= {LATE_STEP}: tools.follow(average, model)", is_late=True),
+    "average of state": Part(
+        "average.load_state_dict({'weight': (average.weight + model.state_dict()['weight']) / 2})"
+    ),
 }
-KINDS = (TASKS, SCALES, BACKWARDS, EXTRAS)
+KINDS = (TASKS, GUARDS, SCALES, BACKWARDS, EXTRAS)
 
 
 @dataclass(frozen=True)
@@ -257,6 +301,7 @@ class ComposedLoop:
             "FRESH": [part.fresh for part in parts],
             "EACH": [parts[0].each, "loss = model(rows, task)", *(part.each for part in parts[1:])],
             "LAST": [*(part.last for part in parts), "optimizer.step()", "optimizer.zero_grad()", "step += 1"],
+            "AFTER": [part.after for part in parts],
         }
         lines = ["step, batches = 0, iter(loader)", *(part.setup for part in parts)]
         for line in FORMS[self.form].splitlines():

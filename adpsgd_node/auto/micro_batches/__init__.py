@@ -7,5 +7,5 @@ that makes them as large as in a whole step.
 - `source/accumulation.py` finds the loops, and `source/micro_batch_uses.py` what has to be adjusted in them.
 - `rewriting` inserts calls of `hooks`, which pass them on to the loop's `Window`.
 - `dividing` checks a whole step against the list in `source/divisible.py`, gives each step the part that the run
-  wants, and goes on checking.
+  wants, and goes on checking. `rare_branches` tells it when a branch runs that the check has left out.
 """

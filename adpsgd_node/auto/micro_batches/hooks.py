@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from adpsgd_node.auto.counters import hooks as counter_hooks
+from adpsgd_node.auto.micro_batches.rare_branches import FIRST_RUNS, UNSEEN
 from adpsgd_node.auto.micro_batches.window import STEP, WINDOWS, Window
 
 
@@ -104,6 +105,13 @@ def weighted(key: str, amount: Any, number: int, follows_backward: bool) -> Any:
     # Rounded so that equal amounts add up to exactly those of a whole step.
     total, position = amount * window.whole, window.position
     return total * (position + 1) // window.part - total * position // window.part
+
+
+def first_run(key: str) -> None:
+    """Note that a branch runs which is `UNSEEN`."""
+    if not counter_hooks.is_compiling():
+        UNSEEN[key] = False
+        FIRST_RUNS.append(key)
 
 
 def _window(key: str) -> Window | None:

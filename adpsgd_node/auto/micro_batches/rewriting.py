@@ -8,6 +8,11 @@ for i, batch in enumerate(loader):  for i, batch in enumerate(loader):
     if (i + 1) % n == 0:                if __parts__.remainder(USE, i, i + 1, n, 0) == 0:
 
 with accelerator.accumulate(model): with __parts__.accelerator(KEY, accelerator).accumulate(model):
+
+if is_bad:                          if is_bad:
+                                        __parts__.UNSEEN.get(BRANCH) and __parts__.first_run(BRANCH)
+    continue                            continue
+                                    else: __parts__.UNSEEN.get(OTHER) and __parts__.first_run(OTHER)
 """
 
 from __future__ import annotations
@@ -17,8 +22,10 @@ import copy
 from typing import Any
 
 from adpsgd_node.auto.micro_batches import hooks
+from adpsgd_node.auto.micro_batches.rare_branches import BRANCHES, UNSEEN, Branch
 from adpsgd_node.auto.micro_batches.window import WINDOWS, Index, Window
 from adpsgd_node.source.accumulation import Candidate, Form, ModuleSource, candidates_in
+from adpsgd_node.source.branches import Choice, branch_key, choices_in
 from adpsgd_node.source.micro_batch_uses import Uses
 from adpsgd_node.source.syntax import Function, add_import, key_of, located, variables
 
@@ -31,6 +38,9 @@ class MicroBatchRewriter(ast.NodeTransformer):
     def __init__(self, tree: ast.Module, path: str) -> None:
         self._tree, self._path, source = tree, path, ModuleSource(tree)
         self._found = [(one, Uses(source, one)) for one in candidates_in(source)]
+        choices = choices_in(source, (candidate for candidate, _ in self._found)) if self._found else []
+        self._choices = {choice: choice.test for choice in choices}
+        """Each `if` whose branches report their first run, with its test as the user wrote it."""
         self._wrappers: dict[ast.AST, tuple[str, list[Any], list[Any]]] = {}
         """For each expression, the hook that gets it, with the arguments before and after the expression."""
 
@@ -40,6 +50,8 @@ class MicroBatchRewriter(ast.NodeTransformer):
             self._add(candidate, uses)
         if self._found:
             self.visit(self._tree)
+            for choice, test in self._choices.items():
+                self._watch(choice, test)
             add_import(self._tree, hooks.__name__, _HOOKS)
         return bool(self._found)
 
@@ -90,7 +102,19 @@ class MicroBatchRewriter(ast.NodeTransformer):
             before = [(key, number, use.index, use.is_gate), value]
             self._wrap(use.modulo or use.operand, "remainder" if use.modulo else "index", before, [use.wanted])
         for number, amount in enumerate(uses.amounts):
-            self._wrap(amount, "weighted", [key], [number, uses.follows_backward(amount)])
+            self._wrap(amount, "weighted", [key], [number, amount in uses.after_backward])
+
+    def _watch(self, choice: Choice, test: ast.expr) -> None:
+        for side, holds in (("body", True), ("orelse", False)):
+            key, other = branch_key(self._path, test, holds=holds), branch_key(self._path, test, holds=not holds)
+            BRANCHES[key], UNSEEN[key] = Branch(file=self._path, line=test.lineno, other=other), True
+            is_unseen = _call("UNSEEN", key)
+            is_unseen.func = ast.Attribute(is_unseen.func, "get", ast.Load())
+            report = located(ast.BoolOp(ast.And(), [is_unseen, _call("first_run", key)]), test)
+            if isinstance(choice, ast.If):
+                getattr(choice, side).insert(0, located(ast.Expr(report), test))
+            else:  # the report is never true
+                setattr(choice, side, located(ast.BoolOp(ast.Or(), [report, getattr(choice, side)]), choice))
 
     def _wrap(self, node: ast.AST, hook: str, before: list[Any], after: list[Any]) -> None:
         self._wrappers.setdefault(node, (hook, before, copy.deepcopy(after)))

@@ -160,6 +160,21 @@ for step in range(30):
         (weight * loss_of(rows) / n).backward()
     optimizer.step()
 """,
+    "has closures over `self` in two classes": """
+class Net(torch.nn.Module):
+    def forward(self, rows):
+        return loss_of(*map(lambda part: part * self.training, [rows]))
+class Trainer:
+    net, count = Net(), 0
+    def fit(self):
+        while self.count < 12:
+            for _ in range(n):
+                (self.net(torch.ones(1)) / n).backward()
+            optimizer.step()
+            self.count += 1
+        return lambda: self.net
+Trainer().fit()
+""",
     "accelerate": """
 from accelerate import Accelerator
 accelerator, done, bar = Accelerator(gradient_accumulation_steps=n, cpu=True), 0, tqdm.tqdm(disable=True)
@@ -232,7 +247,8 @@ for epoch in range(2):
 AVERAGE = "average = torch.optim.swa_utils.AveragedModel(model)"
 WHOLE = {
     "average.update_parameters(model)": {"before": AVERAGE},
-    "if epoch > 0: average.update_parameters(model)": {"before": AVERAGE},
+    "if i // n == 0: average.update_parameters(model)": {"before": AVERAGE},
+    "torch._foreach_mul_(list(optimizer.state_dict()['state'].values()) or [loss.detach()], 1.0)": {},
     "if i % 2 == 0: average.update_parameters(model)": {"before": AVERAGE},
     "slow = {key: (slow[key] + fast) / 2 for key, fast in model.state_dict().items()}": {
         "before": "slow = model.state_dict()"
@@ -259,7 +275,7 @@ def test_a_line_that_is_not_on_the_list_keeps_steps_whole_and_is_named(accumulat
 
 
 def test_a_gradient_that_is_scaled_for_a_short_last_step_keeps_steps_whole(accumulating) -> None:
-    accumulating.run(gated("pass", last="if is_last: model.weight.grad *= 2"), samples=48)
+    accumulating.run(gated("pass", last="model.weight.grad *= 1 + is_last"), samples=48)
     assert ["makes the gradient depend" in said for said in accumulating.said] == [True], accumulating.said
 
 
@@ -268,7 +284,7 @@ def test_steps_are_whole_right_after_one_with_other_backward_passes(accumulating
     source = f"""
         step = 0
         for i in range(40 * n):
-            for _ in [0] * (1 if step < 4 else {passes}):
+            for _ in [0] * [1, {passes}][step >= 4]:
                 loss_of().backward()
             if (i + 1) % n == 0:
                 optimizer.step()
