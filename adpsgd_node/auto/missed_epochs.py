@@ -46,7 +46,7 @@ class MissedEpochs:
         """Whether the script has had an epoch since it last started."""
         self._read()
         # A killed script has not stored its last epochs, nor has one of an earlier release.
-        self._end = max(self._end, loop.check.epoch_before_restart)
+        self._end = max(self._end, loop.check.epoch_before_restart, loop.restored.saved_epochs or 0)
 
     def note(self, this: Pass) -> None:
         """Note a training pass, as the next pass begins. May be called again for the same pass."""

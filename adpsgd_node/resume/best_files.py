@@ -1,13 +1,15 @@
 """Find the files that belong to a script's best scores, and check after a restart that they still do.
 
 No name decides: a file belongs to a score if the script has saved it between the same two snapshots in which that score
-has changed, and never since.
+has changed, and never since. The only exception is one of a numbered series that goes on without a better score, such
+as a checkpoint of each epoch: it belongs to the score only if the script keeps its best model in no other way.
 """
 
 from __future__ import annotations
 
 import filecmp
 import os
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -39,11 +41,20 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
     models = [path for path in changed[-MAX_STAMPS:] if is_model(path, or_archive=True)] if improved else []
     for name in after:
         kept = [path for path in old.best_files.get(name, []) if path not in changed]
+        if name not in improved and kept:
+            series = set(map(_series_of, changed[-MAX_STAMPS:]))
+            of_score = [path for path in kept if _series_of(path) not in series]
+            has_copy = any(value.is_model and not value.lost for value in new.values)
+            kept = of_score if of_score or has_copy else kept
         new.best_files[name] = ([one for one in models if is_model(one)] or models) if name in improved else []
         new.best_files[name] = new.best_files[name][:MAX_BEST_FILES] or kept
     fresh = {path: _stamp(path) for path in changed[-MAX_STAMPS:]}
     stamps = {path: stamp for path, stamp in old.stamps.items() if path not in fresh} | fresh
     new.stamps = {path: stamps.get(path, []) for path in (*paths_of(new), *list(stamps)[-MAX_STAMPS:])}
+
+
+def _series_of(path: str) -> str:
+    return re.sub(r"\d+", "0", path)
 
 
 def note_logs(new: Snapshot, old: Snapshot, logs: Iterable[str]) -> None:

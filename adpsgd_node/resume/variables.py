@@ -55,7 +55,8 @@ class LoopVariables:
             encoder = Encoder(room, weights)
             try:
                 value.data, room = encoder.encode(present), encoder.room_bytes
-                value.is_model = variable.role is Role.DECIDED and _length(present) > 0 and self._is_model(present)
+                has_items = _length(present) > 0 or isinstance(present, tuple)
+                value.is_model = variable.role is Role.DECIDED and has_items and self._is_model(present)
             except ModelAliasError:
                 continue
             except NotPlainError as error:
