@@ -419,7 +419,17 @@ class StepTrace(Trace):
         """Return a function that the round defines, as a value that depends on each variable in it."""
         own = {part.arg for part in ast.walk(node) if isinstance(part, ast.arg)}
         names = (part for part in ast.walk(node) if isinstance(part, ast.Name) and part.id not in own)
-        return Value(data=[held for name in names for held in self._held(self._value(name))])
+        attributes = {part.value: part for part in ast.walk(node) if isinstance(part, ast.Attribute)}
+        reads = (self._narrowed(name, attributes.get(name)) for name in names)
+        return Value(data=[held for read in reads for held in self._held(read)])
+
+    def _narrowed(self, name: ast.Name, attribute: ast.Attribute | None) -> Value:
+        """Return a variable, or only its attribute if that is data, as `self.dtype` is. A method may read the rest."""
+        owner = self._value(name)
+        if attribute is None:
+            return owner
+        present = value_of(f"owner.{attribute.attr}", {"owner": owner.known})
+        return owner if present is UNKNOWN or callable(present) else self._value(attribute)
 
     def _place(self, node: ast.expr) -> tuple[Hashable, Any, list[Value]]:
         key, present, parts = super()._place(node)

@@ -162,7 +162,9 @@ for step in range(30):
 """,
     "has closures over `self` in two classes": """
 class Net(torch.nn.Module):
+    calls = 0
     def forward(self, rows):
+        self.calls += 1
         return loss_of(*map(lambda part: part * self.training, [rows]))
 class Trainer:
     net, count = Net(), 0
@@ -172,6 +174,7 @@ class Trainer:
                 (self.net(torch.ones(1)) / n).backward()
             optimizer.step()
             self.count += 1
+            self.net.calls = 0
         return lambda: self.net
 Trainer().fit()
 """,
@@ -262,6 +265,7 @@ WHOLE = {
     "optimizer.param_groups[0]['lr'] = rates[i // n]": {"before": "rates = [0.1] * 6"},
     "if epoch == 1 and i % n == 0: loss = loss + 1": {},
     "model.scale = i % n == 0; loss = loss_of(rows)": {},
+    "model.scale = i % n == 0; loss = (lambda: loss + model.scale)()": {},
     "model.train(i % n == 0); loss = loss_of(rows)": {},
     "if i % n == 0: loss.register_hook(lambda gradient: gradient)": {},
 }
