@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from adpsgd_node.resume.files.written_files import RECORD_FILE
 from adpsgd_node.system.file_sync import sync_file, sync_folder, write_atomically
 
 SAVES_FILE = "saves.jsonl"
@@ -57,9 +58,10 @@ def add_save(folder: Path, save: Save) -> None:
 
 
 def sync_saves(folder: Path) -> None:
-    """Sync the record to the disk. Raises `OSError`."""
-    with (folder / SAVES_FILE).open("a") as file:
-        sync_file(file.fileno())
+    """Sync this record to the disk, and that of the script's files. Raises `OSError`."""
+    for name in (SAVES_FILE, RECORD_FILE):
+        with contextlib.suppress(FileNotFoundError), (folder / name).open("r+") as file:
+            sync_file(file.fileno())
     sync_folder(folder)
 
 

@@ -12,6 +12,8 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
+from adpsgd_node.system.file_sync import sync_file
+
 SCRIPT_FOLDER = "script-state"
 """The folder beside a node's checkpoints with this record, the files that are set aside, and the script's variables."""
 RECORD_FILE = "written.jsonl"
@@ -37,6 +39,8 @@ class WrittenFiles:
             has_trained = any(one.name.isdecimal() for one in folder.parent.iterdir())
             with self.path.open("x") as file:
                 json.dump({"format": FORMAT, "complete": not has_trained}, file)
+                file.flush()
+                sync_file(file.fileno())  # after a power cut, an empty record would pass for that of an earlier version
         for line in _lines(self.path):
             match line:
                 case {"complete": bool(complete)}:
