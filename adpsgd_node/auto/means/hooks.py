@@ -61,7 +61,7 @@ class Rounds:
 
     def scaled(self, divisor: Any, factors: Sequence[Any], *, weighted: bool) -> Any:
         """Return a divisor times this part if it, or one of its factors, is the loop's length in rounds or in rows."""
-        lengths = [length for length in (divisor, *factors) if isinstance(length, numbers.Real)]
+        lengths = [float(length) for length in (divisor, *factors) if isinstance(length, numbers.Real)]
         # Scripts round the number of batches up or down.
         is_length = any(abs(length / unit - self.length) <= 1 for length in lengths for unit in (1, self.increment))
         return divisor * self.own / self.whole if is_length and not weighted else divisor
