@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -43,10 +44,11 @@ class Trainings:
         """Note that a script that has not joined creates an optimizer or starts a Trainer. Sets `stays_outside`."""
         if (folder := script_folder(any_rank=True)) is not None:
             self._record = read_record(folder)
+        begun = self._begun()
         repetition = self._rounds[calls] = repetition_of_call()
         origin = origin_of(calls)
         present_round = digest_of(repetition.values) if origin in self._record.origins else ""
-        if why := self._record.why_not_of_run(origin, present_round):
+        if why := self._record.why_not_of_run(origin, present_round, begun):
             self.stays_outside = True
             SCRIPT.is_outside_run = True
             children.stop_watching()
@@ -57,6 +59,10 @@ class Trainings:
                 "alone, as under plain Python. To share its next training, start all nodes with --fresh, which "
                 "deletes nothing",
             )
+
+    def _begun(self) -> list[str]:
+        """Return the origins of the trainings that have begun before the script joined."""
+        return list(map(origin_of, itertools.islice(self._rounds, MAX_LATER)))
 
     def earlier_epoch_samples(self, edits: int) -> int | None:
         """Return the size of this node's epochs before its restart; 0 after an edit, and None without a record."""
@@ -70,7 +76,12 @@ class Trainings:
         if repetition.values and origins[0] in self._rounds:
             self._round = digest_of(self._rounds[origins[0]].values)
         self.has_later = bool(self._record.later)
-        self._change(origins=list(map(origin_of, origins)), epoch_samples=loop.epoch_samples, edits=loop.restored.edits)
+        self._change(
+            origins=list(map(origin_of, origins)),
+            earlier=self._begun(),
+            epoch_samples=loop.epoch_samples,
+            edits=loop.restored.edits,
+        )
 
     def resized(self, epoch_samples: int) -> None:
         """Record the size of the script's epochs, which may differ from that of its first pass."""
@@ -79,7 +90,7 @@ class Trainings:
     def ended(self) -> None:
         """Record that the run's training is over. The script may be stopped before it begins its next one."""
         SCRIPT.is_outside_run = True
-        self._change(ended_round=self._round)
+        self._change(has_ended=True, ended_round=self._round)
 
     def began_later(self, calls: Calls) -> None:
         """Record a further training."""

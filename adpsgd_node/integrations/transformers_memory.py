@@ -134,13 +134,15 @@ class TrainerMemory:
         while len(history_text := _as_json(history)) > MAX_HISTORY_BYTES:
             history = history[len(history) // 4 + 1 :]
         waited = [stopper.early_stopping_patience_counter for stopper in self._stoppers]
+        # Without a metric to compare, a Trainer keeps no best model.
+        of_best = Role.HISTORY if self._state.best_metric is None else Role.DECIDED
         return [
             self.count.capture(self._state.global_step),
             Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
             Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
             Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),
-            Value(place=_BEST, role=Role.DECIDED.value, data=_as_json(self._fields(_OF_BEST))),
-            Value(place=_PATIENCE, role=Role.DECIDED.value, data=_as_json(waited)),
+            Value(place=_BEST, role=of_best.value, data=_as_json(self._fields(_OF_BEST))),
+            Value(place=_PATIENCE, role=of_best.value, data=_as_json(waited)),
         ]
 
     def _fields(self, names: tuple[str, ...]) -> dict[str, Any]:

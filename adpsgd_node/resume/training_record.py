@@ -11,8 +11,10 @@ from __future__ import annotations
 import hashlib
 import json
 import linecache
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.source.outer_loops import Calls
@@ -31,6 +33,10 @@ class TrainingRecord:
     """The training with which a script under `--auto` has joined, and what has followed it."""
 
     origins: list[str] = field(default_factory=list)
+    earlier: list[str] = field(default_factory=list)
+    """The origins of all optimizers and Trainers that the script had before it joined, also of dropped ones."""
+    has_ended: bool = False
+    """Whether the run's training has come to its end."""
     later: list[str] = field(default_factory=list)
     """The origins of the trainings that the script has begun after the run's last step."""
     ended_round: str = ""
@@ -40,14 +46,19 @@ class TrainingRecord:
     edits: int = 0
     """The `Go.edits` for which `epoch_samples` holds."""
 
-    def why_not_of_run(self, origin: str, present_round: str = "") -> str:
-        """Return why a restarted script's training must not get the run's model; empty if it may."""
+    def why_not_of_run(self, origin: str, present_round: str = "", begun: Collection[str] = ()) -> str:
+        """Return why a restarted script's training must not get the run's model; empty if it may.
+
+        begun: the origins of the trainings that this start has begun before.
+        """
         if not set(self.origins).isdisjoint(self.later):
             return (
                 "the same lines have gone on to another model before the restart, as for folds or trials, and the "
                 "node cannot tell which training is the run's"
             )
-        if origin in self.later:
+        # The script's own checkpoint has left nothing of the run's training, and a stop came before the next one.
+        has_passed_run = self.has_ended and not set(self.origins).isdisjoint(begun)
+        if origin in self.later or (has_passed_run and origin not in (*self.origins, *self.earlier)):
             return "the script has left out the run's training, and begins with a later one"
         if present_round and self.ended_round not in ("", present_round):
             return "the loop around the training is in another round than that which the run has trained"
@@ -89,11 +100,15 @@ def write_record(folder: Path, record: TrainingRecord) -> None:
         file.write(json.dumps({"format": FORMAT, **asdict(record)}).encode())
 
 
+def _origins_in(fields: dict[str, Any]) -> list[object]:
+    return [*fields["origins"], *fields["earlier"], *fields["later"]]
+
+
 def _parsed(fields: object) -> TrainingRecord:
     if not isinstance(fields, dict) or fields.pop("format", None) != FORMAT:
         raise ValueError(f"it is not of format {FORMAT}")
     kinds = {name: type(value) for name, value in asdict(TrainingRecord()).items()}
     has_fields = {name: type(value) for name, value in fields.items()} == kinds
-    if not has_fields or not all(isinstance(origin, str) for origin in fields["origins"] + fields["later"]):
+    if not has_fields or not all(isinstance(origin, str) for origin in _origins_in(fields)):
         raise ValueError("its fields are damaged")
     return TrainingRecord(**fields)

@@ -182,6 +182,9 @@ class LoopData:
         if (role := self._role(found, is_container=is_container, in_step=in_step, is_reset=bool(resets))) is None:
             return None
         counts = _direction(found) or _direction(self._updates[place[-1]])
+        # `epoch += 1` ends each round of `while True:`. An earlier `continue` makes it seem to depend on the score.
+        if all(code.loops and update.count and update.branch is None for code, update in found):
+            counts = 0
         groups = {
             key_of(code.module, update.branch) if update.branch else f"{code.module}:{update.line}"
             for code, update in found

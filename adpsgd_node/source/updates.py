@@ -123,11 +123,19 @@ class Updates:
                 for target, how, value in _changes(node):
                     self._add(target, how, value, conditions, branch)
 
+    def _fills_cache(self, target: ast.expr, name: str, branch: ast.If | None) -> bool:
+        """Return whether an assignment is `if key not in table: table[key] = ...`, which a restart makes again."""
+        match target, branch:
+            case ast.Subscript(_, key), ast.If(ast.Compare(tested, [ast.NotIn()], [table]), body):
+                is_missing_key = ast.unparse(tested) == ast.unparse(key) and name_of(table) == name
+                return is_missing_key and target in walk(body) and name not in self.compared
+        return False
+
     def _add(
         self, target: ast.expr, how: How, value: ast.expr | None, conditions: Names, branch: ast.If | None
     ) -> None:
         name, owner = variable_of(target)
-        if not name:
+        if not name or (how is How.ASSIGN and self._fills_cache(target, name, branch)):
             return
         parts, read = list(walk([value] if value else [])), names_in(value) if value else Names()
         for part in parts:

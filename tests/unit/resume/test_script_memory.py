@@ -238,6 +238,38 @@ def test_epochs_that_other_nodes_have_trained_get_an_entry_and_use_up_no_patienc
     assert files() == {"best.pt": 0.5}
 
 
+def test_a_count_of_epochs_is_no_patience_that_skipped_epochs_give_back(desk: Desk) -> None:
+    source = """
+watch, at, seen = Watcher(), 0, []
+while True:
+    one_epoch()
+    seen.append(at)
+    watch(validate())
+    if watch.over is None:
+        continue
+    if watch.over or at == 29:
+        break
+    at += 1
+note(seen)"""
+    desk.start(source, stop=85)
+    assert desk.start(source, before=120) == [list(range(13))]
+
+
+def test_a_cache_is_no_score(desk: Desk) -> None:
+    source = """
+tables = {}
+for at in range(6):
+    one_epoch()
+    key = at % 2, torch.device("cpu")
+    if key not in tables:
+        tables[key] = torch.ones(2, device=key[1])
+    torch.save(at, f"{at}.pt")
+"""
+    desk.start(source, stop=35)
+    desk.start(source, before=35)
+    assert desk.warnings == []
+
+
 def test_counts_of_steps_and_sums_of_one_epoch_begin_again(desk: Desk) -> None:
     source = "steps, seen = 0, []\nfor at in range(6):\n    rows = []\n    for batch in loader:\n        steps += 1\n"
     source += "        rows.append(1)\n        learn()\n        write('status', at)\n    seen.append(len(rows))\n"
