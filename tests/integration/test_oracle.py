@@ -51,7 +51,6 @@ HARD_SEEDS_WITH_HABITS = {
     "too early a resume from a save after an epoch's last step": 5057,
     "a resume that replays, and then trains an epoch again": 5094,
     "a deleted checkpoint of the best epoch, whose model is in memory": 5183,
-    "a second fold after a first one that has nothing left to train": 6031,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

@@ -35,3 +35,18 @@ def test_a_damaged_record_is_named_with_the_remedy(tmp_path, text: str) -> None:
     (tmp_path / TRAINING_FILE).write_text(text)
     with pytest.raises(CheckpointError, match=r"training\.json.*--fresh"):
         read_record(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("has_ended", "begun", "origin", "stays_outside"),
+    [
+        (True, ["first"], "second", True),
+        (True, ["first"], "dropped", False),
+        (True, ["first"], "first", False),
+        (True, [], "edited", False),
+        (False, ["first"], "added by an edit", False),
+    ],
+)
+def test_a_new_training_after_the_runs_ended_one_is_not_the_runs(has_ended, begun, origin, stays_outside):
+    record = TrainingRecord(origins=["first"], earlier=["first", "dropped"], has_ended=has_ended)
+    assert bool(record.why_not_of_run(origin, "", begun)) == stays_outside
