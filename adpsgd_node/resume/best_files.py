@@ -44,7 +44,7 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
         if name not in improved and kept:
             series = set(map(_series_of, changed[-MAX_STAMPS:]))
             of_score = [path for path in kept if _series_of(path) not in series]
-            has_copy = any(value.is_model and not value.lost for value in new.values)
+            has_copy = any(value.is_model or (value.lost and value.is_of_best) for value in new.values)
             kept = of_score if of_score or has_copy else kept
         new.best_files[name] = ([one for one in models if is_model(one)] or models) if name in improved else []
         new.best_files[name] = new.best_files[name][:MAX_BEST_FILES] or kept

@@ -51,6 +51,8 @@ HARD_SEEDS_WITH_HABITS = {
     "too early a resume from a save after an epoch's last step": 5057,
     "a resume that replays, and then trains an epoch again": 5094,
     "a deleted checkpoint of the best epoch, whose model is in memory": 5183,
+    "likewise, with a copy that cannot be stored": 7045,
+    "a resume in the last epoch of a loop over phases": 7075,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

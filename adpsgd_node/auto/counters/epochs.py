@@ -41,8 +41,12 @@ def place_of_reading() -> Reading:
 class EpochLoop:
     """Follows the loops around the training passes of one script."""
 
-    def __init__(self, passes: Passes, reading: Reading) -> None:
-        """reading: the result of `place_of_reading` for the first training batch; empty without a loader."""
+    def __init__(self, passes: Passes, reading: Reading, saved_target: int = 0) -> None:
+        """reading: the result of `place_of_reading` for the first training batch; empty without a loader.
+
+        saved_target: the run's target in samples when the script saved the checkpoint that it has loaded; else 0.
+        """
+        self._saved_target = saved_target
         self.epochs: int | None = None
         """The run's epochs at the end of the script's loop; None if they are not plain."""
         self.depth: int | None = None
@@ -191,8 +195,11 @@ class EpochLoop:
         is_in_step &= all(between.length == length for between, length in self._between)
         if not (is_whole and is_in_step) or (self.depth is None and has_counter):
             self._site = self.epochs = None
-        elif self.depth == 1 or site.counted > 1:  # a loop in between may be one over phases, or over epochs
-            self.epochs = this.epoch + 1 + site.length - site.counted
+            return
+        epochs = this.epoch + 1 + site.length - site.counted
+        # A loop in between may be one over phases, or over epochs. A second round shows which, or an earlier start has.
+        if self.depth == 1 or site.counted > 1 or epochs * passes.epoch_samples == self._saved_target:
+            self.epochs = epochs
 
 
 def _takes_batch_at(loop: ast.For | ast.While, line: int) -> bool:

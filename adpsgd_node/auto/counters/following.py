@@ -73,7 +73,10 @@ class CounterDriver(EpochDriver):
         super().__init__(loop)
         self._dividing = Dividing(loop, optimizers)
         self._pause = pause
-        self._epochs, self._advice = EpochLoop(loop.passes, reading), Advice(loop)
+        self._epochs, self._advice = (
+            EpochLoop(loop.passes, reading, next(reversed(loop.restored.saved_progress), 0)),
+            Advice(loop),
+        )
         self._carried = Carried(self._advice)
         self._vote = StopVote(loop, self._epochs)
         self._trainer = os.getpid(), threading.get_ident()
