@@ -379,7 +379,6 @@ class ScriptWatch:
         zipped = zipped_with(loader, passes)
         if len(zipped) > 1:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
-        self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
         if any(value is early for early in passes for value in vars(loader).values()):
             check_epochs(loader)
         around_pass = zipped[0].around if zipped else []
@@ -388,8 +387,13 @@ class ScriptWatch:
         mean_hooks.shares = Shares(loop, loader)
         self._data = loader.dataset
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
-        if len(zipped) <= 1:
-            self._keep_epoch_size(self._assigned(loader, iterate))
+        # A `Subset` of an epoch's remaining rows may be as long as a loader for noise by chance.
+        may_be_chance = all(
+            early in within_step and type(early.loader.dataset) is not type(loader.dataset) for early in zipped[1:]
+        )
+        if may_be_chance and self._keep_epoch_size(self._assigned(loader, iterate)):
+            zipped = zipped[:1]
+        self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
         rest = Batches(self._assigned(loader, iterate))
         rest.adopt(handed, holds_none=enclosing is not None and enclosing.is_read_directly and len(zipped) == 1)
         for early in zipped:
@@ -404,20 +408,22 @@ class ScriptWatch:
         if loop.passes.current is not None:
             loop.driver.before_first_batch(loop.passes.current, at_join=True)
 
-    def _keep_epoch_size(self, assigned: AssignedLoader) -> None:
-        """Keep the size of the run's epochs if the script resumes with a loader of an epoch's remaining rows."""
+    def _keep_epoch_size(self, assigned: AssignedLoader) -> bool:
+        """Keep the size of the run's epochs if this loader has only an epoch's remaining rows; return whether so."""
         loop = assigned.loop
         has_resumed = loop.restored.by_script or loop.restored.saved_epochs is not None
         if not has_resumed or not assigned.has_indices:
-            return
+            return False
         size = self._trainings.earlier_epoch_samples(loop.restored.edits)
         # On a new machine, only a sampler that leaves out rows of the run's data set shows such a rest.
         if size is None and length_of(assigned.loader.dataset) == loop.host.view.dataset_size:
             size = loop.host.view.dataset_size
-        if size and assigned.order().size < size:
-            evidence = {"pass_samples": assigned.order().size, "epoch_samples": size}
-            log_decision("the first pass has only the rest of an epoch", evidence)
-            assigned.stand_for_epoch(size)
+        if not size or assigned.order().size >= size:
+            return False
+        evidence = {"pass_samples": assigned.order().size, "epoch_samples": size}
+        log_decision("the first pass has only the rest of an epoch", evidence)
+        assigned.stand_for_epoch(size)
+        return True
 
     def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
         """Refuse a step that comes before the script could join; after it has joined, warn of steps outside the run."""

@@ -55,13 +55,17 @@ class SaveWatch:
         own_steps: Callable[[], int],
         *,
         has_resumed: bool,
+        replay_place: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         """folder: the node's `SCRIPT_FOLDER`.
 
         place: returns the other fields of a `Save`; none if the model has no new training, as during a replay.
         own_steps: returns the steps that the script has made.
         has_resumed: whether the record knows the values with which the script has joined.
+        replay_place: returns these fields during a replay. All files of a replay have the same weights, so only a
+            save with the optimizer's state is recorded then, which is the one that the script would resume from.
         """
+        self._replay_place = replay_place
         self._folder, self._fingerprint, self._place, self._own_steps = folder, fingerprint, place, own_steps
         self._shapes = shapes_of(fingerprint.parameters)
         self._initial = None if has_resumed else fingerprint.at_join
@@ -88,7 +92,7 @@ class SaveWatch:
         """Note a file that the script is about to write. content: None if it is not known."""
         is_model = has_weight(content, self._shapes)
         # A script may have put a moving average in place by `data`, which no version shows.
-        self._note(reads_again=is_model)
+        self._note(self._place(), reads_again=is_model)
         self._sync(always=is_model)
 
     def _on_state_dict(self, _: object) -> None:
@@ -98,16 +102,16 @@ class SaveWatch:
         steps = self._own_steps()
         is_in_each_step = self._asked_at is not None and steps == self._asked_at + 1
         self._asked_at = steps
-        if not self._reading.has_time or not self._place():
+        if not self._reading.has_time or not (place := self._place() or self._replay_place()):
             return
-        self._note(reads_again=True)
+        self._note(place, reads_again=True)
         self._reading.spent_s += self._fingerprint.busy_s
         if is_in_each_step:  # else the script saves, and so waits for its device anyway
             self._reading.spent_s += self._fingerprint.waited_s
         self._sync(always=False)
 
-    def _note(self, *, reads_again: bool) -> None:
-        if os.getpid() != self._pid or not (place := self._place()):
+    def _note(self, place: dict[str, Any], *, reads_again: bool) -> None:
+        if os.getpid() != self._pid or not place:
             return
         # `ScriptMemory` warns of a folder that cannot be written.
         with self._lock, contextlib.suppress(OSError):

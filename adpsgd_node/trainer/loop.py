@@ -150,7 +150,7 @@ class Loop:
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
         self.place = ScriptPlace(self.steps, host.header, host.progress)
-        self.place.watch_saves(host.script_folder, training.fingerprint, has_resumed=restored.saved_epochs is not None)
+        self.place.watch_saves(host.script_folder, training.fingerprint, restored.saved_epochs)
         self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""
         self.listener: LoopListener | None = None

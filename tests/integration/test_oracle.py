@@ -53,6 +53,8 @@ HARD_SEEDS_WITH_HABITS = {
     "a deleted checkpoint of the best epoch, whose model is in memory": 5183,
     "likewise, with a copy that cannot be stored": 7045,
     "a resume in the last epoch of a loop over phases": 7075,
+    "remaining rows that are as many as those of the noise": 7155,
+    "a second stop, after a save in the replay": 7094,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),

@@ -31,11 +31,19 @@ class ScriptPlace:
         self._first_step = header.step
         self.run_began()
 
-    def watch_saves(self, folder: str, fingerprint: Fingerprint | None, *, has_resumed: bool) -> None:
-        """Begin to record the script's saves, on rank 0 of a node that keeps files; see `SaveWatch`."""
+    def watch_saves(self, folder: str, fingerprint: Fingerprint | None, saved_epochs: int | None) -> None:
+        """Begin to record the script's saves, on rank 0 of a node that keeps files; see `SaveWatch`.
+
+        saved_epochs: the epochs of the save from which the script has resumed; None if there is none.
+        """
         if folder and fingerprint is not None:
             self._watch = SaveWatch(
-                Path(folder), fingerprint, self._of_save, lambda: self._steps.made, has_resumed=has_resumed
+                Path(folder),
+                fingerprint,
+                lambda: self._of_save() if self._steps.made else {},
+                lambda: self._steps.made,
+                has_resumed=saved_epochs is not None,
+                replay_place=lambda: self._of_replayed_save(saved_epochs),
             )
 
     def run_began(self) -> None:
@@ -50,10 +58,17 @@ class ScriptPlace:
             self._watch.close()
             self._watch = None
 
+    def _of_replayed_save(self, saved_epochs: int | None) -> dict[str, Any]:
+        """Return `_of_save` in the replay of an epoch that the script's checkpoint lacks; else no fields.
+
+        A save there has the loaded optimizer state, but a later scheduler. So it must not pass for the loaded one.
+        """
+        passes = self._steps.passes
+        is_replay = passes.current is not None and passes.current.no_op
+        return self._of_save() if is_replay and saved_epochs is not None and passes.epoch >= saved_epochs else {}
+
     def _of_save(self) -> dict[str, Any]:
-        """Return the fields of a `Save` that say where the training is; none before the script's first real step."""
-        if not self._steps.made:
-            return {}
+        """Return the fields of a `Save` that say where the training is."""
         run, passes, first = self._progress(), self._steps.passes, self.first_round
         place: dict[str, Any] = {
             "steps": max(run.steps, self._others[0] + self._header.step),
