@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
@@ -37,6 +38,7 @@ from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
+from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.node import Node, finish_for, loop_of, noticed_pause
@@ -112,7 +114,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
                 'Trainer(strategy="ddp")'
             )
         options = {
-            "batch_size": _batch_size(loader) * trainer.accumulate_grad_batches,
+            "batch_size": _batch_size(trainer, loader) * trainer.accumulate_grad_batches,
             "dataset_size": epoch_samples(loader),
             "staged": True,  # Lightning's checkpoints then store the model's own tensors, not parts of the model buffer
             **self._options,
@@ -311,9 +313,16 @@ def _whole_loss(trainer: Any, loss: torch.Tensor) -> torch.Tensor | None:
     return None
 
 
-def _batch_size(loader: Any) -> int:
-    """Return the samples in a loader's batch; 1 if that is not known."""
-    return getattr(plain_loader(loader), "batch_size", None) or 1
+def _batch_size(trainer: Any, loader: Any) -> int:
+    """Return the samples in a batch of the Trainer's first loader; 1 if that is not known."""
+    plain = plain_loader(loader)
+    if isinstance(plain, DataLoader) and plain.batch_size is None and isinstance(plain.dataset, IterableDataset):
+        # The stream makes its own batches, and the node counts their rows. Lightning has drawn the first batch,
+        # unless the loader has a length.
+        drawn = getattr(trainer.fit_loop._data_fetcher, "batches", None)
+        is_only_loader = len(trainer.fit_loop._combined_loader.flattened) == 1
+        return samples_in(drawn[0][0] if drawn and is_only_loader else next(iter(loader), None)) or 1
+    return getattr(plain, "batch_size", None) or 1
 
 
 class RunEnding:

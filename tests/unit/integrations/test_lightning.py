@@ -193,6 +193,30 @@ def test_a_stream_is_assigned(run, tmp_path, make, stream, workers) -> None:
     assert all(row % 2 == 1 for row in model.seen)
 
 
+class BatchedStream(IterableDataset[torch.Tensor]):
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        return iter(torch.arange(4000.0).reshape(500, 8, 1))
+
+
+class SizedBatchedStream(BatchedStream):
+    def __len__(self) -> int:
+        return 500
+
+
+@pytest.mark.parametrize("stream", [BatchedStream, SizedBatchedStream])
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_max_steps_counts_the_batches_that_a_stream_makes_itself(run, tmp_path, stream, accumulation) -> None:
+    daemon, model = run(), Net()
+    fit(tmp_path, model, DataLoader(stream(), batch_size=None), max_steps=20, accumulate_grad_batches=accumulation)
+    assert len(set(model.seen)) == daemon.samples == 20 * accumulation * 8
+
+
+def test_max_epochs_counts_the_rows_of_a_stream_whose_length_is_in_batches(run, tmp_path) -> None:
+    daemon, model = run(), Net()
+    fit(tmp_path, model, DataLoader(SizedBatchedStream(), batch_size=None), max_epochs=1)
+    assert len(set(model.seen)) == daemon.samples == 4000
+
+
 def test_loaders_that_are_made_anew_are_assigned(run, tmp_path) -> None:
     class Reloading(Net):
         def train_dataloader(self) -> Any:
