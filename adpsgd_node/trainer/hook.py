@@ -8,7 +8,7 @@ skipped does not count (`SkippedSteps`).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -36,10 +36,11 @@ class StepCounter:
     steps of another optimizer it counts as idle, and rounds end without it until it steps again.
     """
 
-    def __init__(self, size: int, counted_index: int | None = None) -> None:
+    def __init__(self, size: int, counted_index: int | None = None, idle: Iterable[int] = ()) -> None:
         """Count the steps of `size` optimizers.
 
         counted_index: index of the only optimizer whose steps end a round; None if a round waits for all optimizers.
+        idle: indices of the optimizers for which no round waits until they have stepped.
         """
         self.under_way = False
         """Whether an optimizer has stepped since the last round ended."""
@@ -47,7 +48,7 @@ class StepCounter:
         self._counted_index = counted_index
         self._steps: dict[int, int] = {}
         """Steps in this round, by the optimizer's index."""
-        self._idle: set[int] = set()
+        self._idle = set(idle)
         """Indices of the optimizers that a round does not wait for, until they step again."""
 
     def completes(self, ordinal: int) -> bool:
@@ -78,6 +79,12 @@ class StepCounter:
             self._idle = set(range(self._size)) - self._steps.keys()
             self._steps.clear()
         return complete
+
+
+def _replaced(optimizers: Sequence[torch.optim.Optimizer]) -> list[int]:
+    """Return the indices of the optimizers whose very parameters a later one has, too. Most of these never step."""
+    held = [{id(one) for group in optimizer.param_groups for one in group["params"]} for optimizer in optimizers]
+    return [index for index, parameters in enumerate(held) if parameters in held[index + 1 :]]
 
 
 class StepOptions:
@@ -229,7 +236,9 @@ class StepHooks:
         counted = None if counted_index is None else optimizers[counted_index]
         optimizers = list(dict.fromkeys(optimizers))  # a script may name an optimizer, and Accelerate's wrapper of it
         counted_index = None if counted is None else optimizers.index(counted)
-        self._round = StepCounter(len(optimizers), counted_index) if len(optimizers) > 1 else None
+        self._round = (
+            StepCounter(len(optimizers), counted_index, _replaced(optimizers)) if len(optimizers) > 1 else None
+        )
         """None for a single optimizer, whose every step is a round."""
         self._pid, self._failed = os.getpid(), failed
         self._begin = begin

@@ -41,6 +41,17 @@ def test_an_optimizer_that_no_longer_steps_is_waited_for_only_so_long() -> None:
     assert count("01" * 3 + "0" * (MAX_STEPS_WITHOUT_OTHERS + 1) + "10" * 3, 2) == 7
 
 
+@pytest.mark.parametrize(("steps", "rounds"), [("111", [1, 2, 3]), ("0101", [0, 1, 1, 2])])
+def test_no_round_waits_for_an_unused_optimizer_whose_parameters_a_later_one_has(steps: str, rounds: list[int]) -> None:
+    weight, ended, seen = torch.nn.Parameter(torch.ones(1)), [], []
+    optimizers = [torch.optim.SGD([weight], lr=0.1) for _ in range(2)]
+    StepHooks(optimizers, lambda: None, lambda: ended.append(True))
+    for ordinal in steps:
+        optimizers[int(ordinal)].step()
+        seen.append(len(ended))
+    assert seen == rounds
+
+
 def test_exchanges_are_taken_in_ahead_of_a_round_and_not_within() -> None:
     recorded: list[str] = []
     first, second = (torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1) for _ in range(2))
