@@ -115,6 +115,8 @@ class SavedModels:
 
     def renamed(self, source: object, target: object) -> None:
         """Note the new name of a file or a folder."""
+        if self.is_closed and not is_called_by_node():
+            self._forget(_path_of(target))
         for save in (*self._models, *self._others):
             if (old := _path_of(source)) and (save.path == old or save.path.startswith(old + os.sep)):
                 save.path = _path_of(target) + save.path.removeprefix(old)
@@ -222,13 +224,22 @@ class SavedModels:
 
     def _now(self, target: object) -> _Save | None:
         """Return the record of a save at this moment; None unless the script itself saves, after it has joined."""
-        if self._node is None or self.is_closed or os.getpid() != self._pid or is_called_by_node():
+        if self._node is None or os.getpid() != self._pid or is_called_by_node():
+            return None
+        if self.is_closed:
+            self._forget(_path_of(target))
             return None
         from adpsgd_node.trainer.node import final_result
 
         if (path := _path_of(target)) and WATCHED.files is not None and path in WATCHED.files.protected:
             return None  # the earlier file will be put back
         return _Save(path, None if final_result(self._node) else self._node.step)
+
+    def _forget(self, path: str) -> None:
+        """Forget the save of a file that the script overwrites with another model."""
+        for saves in (self._models, self._others):
+            for save in [save for save in saves if save.path == path]:
+                saves.remove(save)
 
     def _may_be_model(self, path: str) -> bool:
         """Return whether a file is a pickle or an archive with room for the trained parameters, at 16 bits each."""

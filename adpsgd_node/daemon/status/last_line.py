@@ -76,7 +76,9 @@ def _faults(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing)
         f"the run has trained {totals.samples} samples, {totals.samples / (target or 1):.0%} of its target of {target}"
     )
     if falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
-        faults.append(f"{far}, because the scripts have left their training loops early")
+        # A remark names another cause, such as a new optimizer that has taken over within the loop.
+        has_remark = header is not None and header.remarks
+        faults.append(far if has_remark else f"{far}, because the scripts have left their training loops early")
     elif header is not None and target >= max(1, node.run.state.earlier_target):  # else the run was shortened
         step_s = float(header.step_seconds[: header.step + 1].mean()) or LATE_S
         most = MOST * max(target, node.run_store.samples_before_target)

@@ -204,6 +204,20 @@ def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script,
     assert text.endswith("The run's last model, which may be worse than the best one, is in /out/model.safetensors")
 
 
+@pytest.mark.parametrize("name", ["best.pt", "best.tmp"])
+def test_a_file_that_a_later_stage_has_overwritten_is_not_called_agreed(script: Script, name: str) -> None:
+    script.saved.missed = SimpleNamespace(gaps=[], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple)
+    script.agree_on_epoch(5)
+    torch.save(script.model.state_dict(), "best.pt")
+    script.agree()
+    script.saved.is_closed = True
+    script.train()
+    torch.save(script.model.state_dict(), name)
+    if name != "best.pt":
+        os.replace(name, "best.pt")
+    assert "have agreed" not in script.end()
+
+
 @pytest.mark.parametrize(
     ("had", "other", "is_final", "warns"),
     [(0, "", True, False), (1, "", True, True), (0, "b", True, True), (0, "", False, True)],
