@@ -152,6 +152,8 @@ class ScriptMemory:
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
+        self._older_setup: Snapshot | None = None
+        """The part of the snapshot that the script's own checkpoint has not replaced; see `_keep_loaded_values`."""
         self._hidden_scores = best_files.HiddenScores(self._stored)
         self._folders: EarlierFolders | None = None
         self._has_compared_texts = False
@@ -257,6 +259,8 @@ class ScriptMemory:
         if self._first_epoch is None:
             self._first_epoch = point.epoch
             self._keep_loaded_values(point)
+        if self._older_setup is not None and point.epoch >= self._older_setup.epoch:
+            self._restore_older_setup(self._older_setup, point)
         if files is not None and self.is_catching_up:
             self._restore_if_due(files, point, trains=trains, skips=skips)
         if files is None:  # nothing is stored, so there is nothing to catch up with
@@ -272,6 +276,8 @@ class ScriptMemory:
         """Let the script's own checkpoint take the place of an older snapshot, if the script begins before its epoch.
 
         With `first = count // len(loader)`, the script replays epochs that the loaded history has already.
+        A variable of its setup, such as a weight that decays after each epoch, may be loaded, or else computed from
+        `first`. So it gets the snapshot's value in the snapshot's epoch, and the replay takes it on from there.
         """
         saved_epochs = self._host.saved_epochs
         begins_too_early = point.has_resumed and 0 <= point.epoch < saved_epochs
@@ -280,9 +286,18 @@ class ScriptMemory:
         if self._variables is None or self._has_left_epochs or not (begins_too_early and is_newer):
             return
         with self._reading_script():
-            values = {value.name: value for value in self._stored.values}
+            stored, setup = self._stored, self._variables.setup_places()
+            values = {value.name: value for value in stored.values}
             values |= {value.name: value for value in self._variables.capture() if not value.is_blank}
-            self._stored = replace(self._stored, epoch=saved_epochs, values=list(values.values()))
+            others = [value for value in values.values() if tuple(value.place) not in setup]
+            self._stored = replace(stored, epoch=saved_epochs, values=others)
+            self._older_setup = replace(stored, values=[one for one in stored.values if tuple(one.place) in setup])
+
+    def _restore_older_setup(self, snapshot: Snapshot, point: Point) -> None:
+        self._older_setup = None
+        if self._variables is not None and point.epoch == snapshot.epoch:
+            with self._reading_script():
+                self._variables.restore([value for value in snapshot.values if not value.lost])
 
     def _read_loop(self, point: Point, *, again: bool) -> None:
         known = self._variables

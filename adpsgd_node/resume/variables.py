@@ -110,6 +110,11 @@ class LoopVariables:
         texts = {"\n".join(place): text for place, text in self.data.constant_texts(Places())}
         return texts_of(paths, texts | {_WORKING_DIRECTORY: _working_directory()})
 
+    def setup_places(self) -> set[Place]:
+        """Return the variables that change between passes, and are neither a history nor decided by a score."""
+        found = (variable for variable, _ in self.data.variables(Places()))
+        return {one.place for one in found if one.role is Role.OTHER and not one.in_step}.difference(self._scores)
+
     def patience(self) -> dict[Variable, Any]:
         """Return the counts of validations without an improvement, and the flags that they may set."""
         found = self.data.variables(Places()) if self.data.counted_exits else ()

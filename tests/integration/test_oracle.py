@@ -75,6 +75,15 @@ HARD_HABITS = {
         outputs=("history", "queued"),
         options=("--replay-epochs", "--no-adascale"),
     ),
+    "a variable that the script computes from too early an epoch": Plan(
+        nodes=2,
+        stops=(Stop("node killed", 5, "epoch ends"),),
+        resumes="always",
+        by_steps="by the loader's length",
+        after_pass=(("variable", ""),),
+        outputs=("history",),
+        options=("--replay-epochs", "--no-adascale"),
+    ),
     "changes by hand after too early a resume": Plan(
         nodes=2,
         stops=(Stop("stopped", 5, "step"),),
