@@ -35,12 +35,12 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
     "The run": {
         "auto": ("", "Run a script for one machine unchanged."),
         "epochs": ("X", "As far as one machine in X epochs; or --steps N."),
-        "samples": ("N", "Train until all nodes together processed N samples."),
         "fresh": ("", "Start the run again, untrained; its old files are moved, not deleted."),
         "run": ("NAME", "Name of the run; nodes of other runs are refused."),
     },
     "Other machines": {
         "invite": ("", "Let other machines join, and print the command for them: ADPSGD_JOIN=TOKEN adpsgd-node up ..."),
+        "metered": ("", "Send far fewer bytes, as traffic costs money."),
         "advertise": ("HOST:PORT", "Public address of this node, if a router or provider maps its port 7400."),
         "seeds": ("HOST:PORT,...", "Nodes to join, instead of those in the token, as at the end of a tunnel."),
         "listen": ("HOST:PORT", "Listen here; default: port 7400, for other machines with --invite or a token."),

@@ -305,6 +305,7 @@ class Session:
             restorer=context.checkpointing.restorer,
             samples_of=lambda node: self.membership.swim.progress.of(node).samples,
             cold_start_timeout_s=config.checkpoint.cold_start_timeout_s,
+            wait_for_nodes=config.joining.wait_for_nodes,
             rare_calls=config.network.membership is MembershipPreset.WAN,
             rng=context.rng,
             on_wait=partial(setattr, self, "waits_for"),

@@ -23,8 +23,8 @@ MAX_SEEDS = 64
 """Most seeds a user may give, and most addresses that are kept after resolving them."""
 
 SEED_FORMS = (
-    "host:port, such as gpu-a:7400; or, for nodes listed in DNS, dns+a://name:port (all addresses of the name) or "
-    "dns+srv://_service._proto.name"
+    "a host or host:port, such as gpu-a:7400; or, for nodes listed in DNS, dns+a://name:port (all addresses of the "
+    "name) or dns+srv://_service._proto.name"
 )
 """The forms of a seed, for error messages."""
 
@@ -124,6 +124,14 @@ def parse_seed(text: str) -> Seed:
     if scheme == SeedKind.SERVICE.value and _is_name(rest) and rest.count(".") >= 2:
         return Seed(SeedKind.SERVICE, rest, 0, text)
     raise _unfit(text)
+
+
+def with_port(seed: str, port: int) -> str:
+    """Add a port to a seed that is only a host, as launchers list their machines. Return any other text as it is."""
+    host = seed[1:-1] if seed.startswith("[") and seed.endswith("]") else seed
+    # A number is meant for `--seed`, and a script is there because the option's value was left out.
+    is_host = _is_name(host) and not re.fullmatch(r"[\d.]+|.*\.py", host)
+    return join_address(host, port) if is_host or is_ip_address(host) else seed
 
 
 def _host_and_port(address: str, text: str) -> tuple[str, int]:

@@ -121,9 +121,14 @@ def _to_text(value: object) -> str:
     raise ValueFormatError("text")
 
 
+_URL = re.compile(r"\s*[A-Za-z][A-Za-z0-9+.-]*://")
+
+
 def _to_path(value: object) -> Path:
     if not isinstance(value, str | Path) or not str(value).strip():
         raise ValueFormatError("a path")
+    if isinstance(value, str) and _URL.match(value):  # `Path` would make a local folder such as `s3:` of it
+        raise ValueFormatError("a path on this machine, not a URL: mount the bucket or share, and give its path there")
     try:
         return Path(str(value).strip()).expanduser()
     except RuntimeError:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
@@ -69,11 +71,40 @@ def check_folders(config: NodeConfig) -> Iterator[CheckResult]:
         yield _check_folder("checkpoints", "--checkpoints", config.checkpoint.checkpoints)
 
 
+def _try_checkpoint_operations(folder: Path) -> None:
+    """Do what a checkpoint needs beyond writing new files, which some mounted buckets refuse. Raises `ConfigError`."""
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".doctor-", ignore_cleanup_errors=True) as name:
+        draft = Path(name, "draft")
+        draft.mkdir()
+        for file in ("old", "new"):
+            (draft / file).write_bytes(b"\n")
+
+        def append() -> None:
+            with (draft / "old").open("ab") as log:
+                log.write(b"\n")
+
+        operations: dict[str, Callable[[], object]] = {
+            "append to a file": append,
+            "replace a file": lambda: (draft / "new").replace(draft / "old"),
+            "rename a folder": lambda: draft.rename(Path(name, "complete")),
+            "delete a folder": lambda: shutil.rmtree(Path(name, "complete")),
+        }
+        for what, operation in operations.items():
+            try:
+                operation()
+            except OSError as error:
+                raise ConfigError(
+                    f"cannot {what} in {folder} ({error.strerror}), which a node must do for its checkpoints: choose a "
+                    "folder on a disk or NFS, or mount the bucket with a program that supports this"
+                ) from None
+
+
 def _check_folder(name: str, option: str, folder: Path) -> CheckResult:
     """Check that a folder can be written to, synced and locked; remove it again if it did not exist."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         check_writable(folder)
+        _try_checkpoint_operations(folder)
         synced, locks = can_sync(folder), has_locks(folder)
     except ConfigError as error:
         return CheckResult(name, Severity.FAILED, str(error))

@@ -64,6 +64,8 @@ class NodeCommand:
     environment: Mapping[str, str]
     max_restarts: int
     """How many times in a row the node is restarted."""
+    unfinished_exit_code: int = 0
+    """The exit code with which the node says that it was stopped."""
 
 
 def run_together(commands: Sequence[NodeCommand]) -> int:
@@ -119,7 +121,7 @@ class _Child:
 
     def restart_when_due(self) -> None:
         """Start the process, which has ended, again if it has failed and the pause is over."""
-        if self.exit_code in _FINAL_CODES:
+        if self.exit_code in _FINAL_CODES or self.exit_code == self._command.unfinished_exit_code:
             return
         now = time.monotonic()
         if self._ended_at is None:
@@ -210,6 +212,7 @@ def run_nodes(
     """
     file = [] if config_path is None else [f"--config={config_path}"]
     threads = str(max(1, usable_processors(os.environ) // len(nodes)))
+    configs = [compose(NodeConfig, config_path, node.given) for node in nodes]
     return run_together(
         [
             NodeCommand(
@@ -222,9 +225,10 @@ def run_nodes(
                     *command,
                 ],
                 environment={THREADS: threads, **inherited, **device_environment(node.device)},
-                max_restarts=compose(NodeConfig, config_path, node.given).max_restarts,
+                max_restarts=config.max_restarts,
+                unfinished_exit_code=config.unfinished_exit_code,
             )
-            for node in nodes
+            for node, config in zip(nodes, configs, strict=True)
         ]
     )
 

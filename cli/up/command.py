@@ -65,6 +65,8 @@ _FLAG_DERIVING_PARSERS = re.compile(
 THREADS = "OMP_NUM_THREADS"
 PREFIX = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
 """Environment variable of torchrun: what stands before each line of a rank."""
+MACHINES = "PET_NNODES"
+"""Environment variable of torchrun: on how many machines it starts ranks."""
 AUTO = "auto"
 
 
@@ -139,6 +141,8 @@ def with_ranks(command: Sequence[str], ranks: str) -> tuple[str, ...]:
     count = _count(ranks)
     os.environ.setdefault(PREFIX, "[rank ${rank}] ")
     os.environ.setdefault(THREADS, str(max(1, usable_processors(os.environ) // count)))
+    if MACHINES in os.environ:  # Kubeflow's number counts the nodes, and torchrun would wait for their ranks
+        os.environ[MACHINES] = "1"
     # torchrun takes ranks of one digit only, so with more, the lines of rank 0 are marked too.
     tee = "3" if count > 10 else ",".join(f"{rank}:3" for rank in range(1, count))
     # Without an address, it connects to the machine's name, which may not resolve.
@@ -233,9 +237,18 @@ def up(
         if "name" not in given_settings(NodeConfig, file, given):
             given["name"] = _name_in_run(node_config, _added(typed, given))
             node_config = compose(NodeConfig, file, given)
+    elif _has_other_folders(node_config, per_gpu=per_gpu):
+        from adpsgd_cli.up.new_host import choose_name
+
+        is_named = "name" in given_settings(NodeConfig, file, given)
+        chosen = choose_name(node_config, is_named=is_named, per_gpu=per_gpu)
+        warnings = [chosen.warning] if chosen.warning else []
+        if chosen.name != node_config.name:  # `--invite` then finds the key that belongs to that node's folder
+            given = dict(with_token_or_invitation(file, typed | {"name": chosen.name}, join, invite=invite))
+            node_config = compose(NodeConfig, file, given)
     from_token = _added(typed, given) if joins else {}
     if command is not None and (per_gpu or detach):
-        for warning in warnings:  # the new processes do not get the token, so they cannot warn of it
+        for warning in warnings:  # the new processes get neither the token nor the choice of a name
             print(f"adpsgd-node: {warning}", file=sys.stderr)
         how = _Start(invite=invite, fresh=fresh, per_gpu=per_gpu, detach=detach)
         raise typer.Exit(_start_children(file, given, command, child_variables(from_token), how))
@@ -248,6 +261,13 @@ def up(
     gc.enable()
 
     raise typer.Exit(run(node_config, command, trainer_fd, notes=notes + warnings, invites=invite, again=again))
+
+
+def _has_other_folders(config: NodeConfig, *, per_gpu: bool) -> bool:
+    """Return whether a node with another name would have its folder where there is one already."""
+    if config.output is not None and not per_gpu:  # that folder does not depend on the name
+        return False
+    return any(path.name != config.name for path in (config.output or config.folder.parent).glob("*/"))
 
 
 class _Start(NamedTuple):

@@ -194,17 +194,22 @@ def own_name(config: NodeConfig) -> str:
     folder = config.output or config.folder.with_name(name)
     with contextlib.suppress(OSError):  # the node reports a folder that it cannot write to
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / NAME_FILE).write_text(f"{config.name} {name}\n")
+        store_name(folder, config.name, name)
     return name
+
+
+def store_name(folder: Path, host: str, name: str) -> None:
+    """Note that the node of this host has this name and folder. Raises `OSError`."""
+    (folder / NAME_FILE).write_text(f"{host} {name}\n")
 
 
 def _stored_names(config: NodeConfig) -> list[str]:
     """Return the names under which nodes of this host have joined the run; `config.name` is the host's."""
     folders = [config.output] if config.output is not None else sorted(config.folder.parent.glob("*"))
-    return [name for folder in folders if (name := _stored_name(folder, config.name))]
+    return [name for folder in folders if (name := stored_name(folder, config.name))]
 
 
-def _stored_name(folder: Path, host: str) -> str:
+def stored_name(folder: Path, host: str) -> str:
     """Return the name that a node of this host has stored in a folder; empty if none has."""
     try:
         stored_host, name = read_text(folder / NAME_FILE, MAX_FILE_BYTES).split()

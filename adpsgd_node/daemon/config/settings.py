@@ -47,6 +47,9 @@ MAX_EXCHANGES_PER_STEP = 16.0
 MAX_SLOWDOWN = 100.0
 MAX_EDGES = 100_000
 MAX_RESTARTS = 1000
+MAX_AWAITED_NODES = 1024
+MAX_EXIT_CODE = 125
+"""Shells and container engines give larger codes meanings of their own."""
 MAX_DONORS = 16
 MIN_DONOR_BYTES_PER_S = 64 << 10
 MAX_BYTES_PER_S = 1 << 40
@@ -124,7 +127,8 @@ class NetworkConfig:
     status page asks for it."""
     seeds: SpaceSeparated = ()
     """Nodes of the run to join, at most 64, of which one must be up: `host:port`, `dns+a://name:port` (all addresses of
-    the name) or `dns+srv://_gossip._tcp.name`. Empty: start the run, or resume it from a checkpoint."""
+    the name) or `dns+srv://_gossip._tcp.name`. A host alone has the port of `--listen`, or else 7400. Empty: start the
+    run, or resume it from a checkpoint."""
     key_file: Path | None = None
     """File with the run's key, from `adpsgd-node key new run.key`. Only nodes with this key can join, and their traffic
     is encrypted."""
@@ -166,6 +170,8 @@ class NetworkConfig:
         if len(self.seeds) > MAX_SEEDS:
             expected = f"at most {MAX_SEEDS}; the address of one running node is enough"
             raise SettingError("seeds", f"{len(self.seeds)} addresses", expected)
+        usual_port = port or address.split_address(DEFAULT_LISTEN)[1]
+        object.__setattr__(self, "seeds", tuple(address.with_port(seed, usual_port) for seed in self.seeds))
         for seed in self.seeds:
             _check_seed(seed, dialed_by_outbound_only=self.outbound_only and not (self.secure or self.insecure))
         if self.outbound_only and not self.seeds:
@@ -312,8 +318,11 @@ class ExchangeConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoiningConfig:
-    """Limits for fetching the model when joining, and for sending it to joining nodes."""
+    """When a new run starts, and limits for fetching the model when joining, and for sending it to joining nodes."""
 
+    wait_for_nodes: int = 1
+    """Start a new run only when the scripts of so many nodes are ready to train, 1 to 1024, however long that takes. A
+    run that is continued does not wait. Give all nodes the same value, as a join token does."""
     donors: int = 3
     """Peers from which a joining node fetches the model in parallel, 1 to 16."""
     donor_bytes_per_s: BytesPerSecond = 1 << 30
@@ -321,6 +330,7 @@ class JoiningConfig:
     `--max-slowdown` and `--max-bandwidth` apply as well."""
 
     def __post_init__(self) -> None:
+        _check_range("wait_for_nodes", self.wait_for_nodes, 1, MAX_AWAITED_NODES)
         _check_range("donors", self.donors, 1, MAX_DONORS)
         _check_size("donor_bytes_per_s", self.donor_bytes_per_s, MIN_DONOR_BYTES_PER_S, MAX_BYTES_PER_S)
 
@@ -503,6 +513,9 @@ class NodeConfig:
     """Seed of the daemon's random choices, such as partners, not of the script's. The node's name is mixed in."""
     drain_timeout_s: Seconds = 30.0
     """Seconds for ending the script, a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
+    unfinished_exit_code: int = 0
+    """Exit code of a node that SIGTERM or `adpsgd-node drain` stops before it has finished the run, 0 to 125. With a
+    code such as 75, a scheduler knows that it has to start the node again."""
     log_level: LogLevel = LogLevel.INFO
     """Lowest level of the messages in the log; `adpsgd-node set` changes it while the node runs."""
     log_format: LogFormat = LogFormat.TEXT
@@ -544,6 +557,7 @@ class NodeConfig:
         if self.max_shard_size and not MIN_SHARD_BYTES <= self.max_shard_size <= MAX_SHARD_BYTES:
             raise SettingError("max_shard_size", self.max_shard_size, "0 for one file, or 1KB to 1024GiB, such as 5GB")
         _check_range("seed", self.seed, 0, MAX_SEED)
+        _check_range("unfinished_exit_code", self.unfinished_exit_code, 0, MAX_EXIT_CODE)
         _check_range("drain_timeout_s", self.drain_timeout_s, 1, MAX_WAIT_S)
 
     def _check_world(self) -> None:

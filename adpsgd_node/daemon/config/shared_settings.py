@@ -30,6 +30,7 @@ SHARED = frozenset(
         "pairing",
         "chunk_bytes",
         "membership",
+        "wait_for_nodes",
     }
 )
 """Settings that must be the same on every node. The target is not one of them: a joining node gets it from the run.

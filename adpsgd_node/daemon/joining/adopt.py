@@ -155,6 +155,8 @@ class Adopter:
     rng: random.Random
     on_wait: Callable[[str], None] = lambda _: None
     """Called after each decision with a text that says whom this node waits for and why; empty if it does not wait."""
+    wait_for_nodes: int = 1
+    """How many nodes, with this one, must be ready to train before a new run starts."""
     finish: Callable[[], Finish | None] = lambda: None
     """Returns the run's finish if this node has heard of it, and nothing is left to train."""
 
@@ -234,6 +236,8 @@ class _Search:
             offers, silent = [*offers, *more], [*silent, *unanswered]
         own = replace(self._asker(checkpoint, members), ahead=ahead)
         decision = decide(own, offers, silent, self._adopter.rng)
+        if decision == StartRun(from_checkpoint=False) and (lacking := self._lacking_nodes(members)):
+            decision = Wait(f"{lacking} more {'node' if lacking == 1 else 'nodes'}", "--wait-for-nodes is given")
         self._adopter.on_wait(f"{decision.whom}: {decision.why}" if isinstance(decision, Wait) else "")
         if isinstance(decision, StartRun) and self._must_ask_again(offers, reachable):
             return None
@@ -296,6 +300,11 @@ class _Search:
         offers = [offer for offer in offers if offer.node not in self._behind]
         now = self._loop.time()
         return offers, [node for node in silent if now < self._first_asked[node] + RELAY_PATIENCE_S]
+
+    def _lacking_nodes(self, members: Sequence[Member]) -> int:
+        """Return how many more scripts must be ready before a new run starts."""
+        ready = 1 + sum(member.phase is Phase.INITIALIZING or member.phase in HOLDING for member in members)
+        return max(0, self._adopter.wait_for_nodes - ready)
 
     def _samples_to_beat(
         self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: RunProgress | None

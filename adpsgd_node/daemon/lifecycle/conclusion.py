@@ -61,7 +61,9 @@ class Conclusion:
         node, ended = self._node, self._runner.exit
         if self._stop.asked:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
-            return await self._leave()
+            code = await self._leave()
+            is_done = node.run_store.is_finished and not node.run_store.script_is_due
+            return code if code or is_done else self._config.unfinished_exit_code
         if node.script_end_error is not None:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: self._stop.asked)
             raise node.script_end_error

@@ -132,7 +132,7 @@ class ScriptRunner:
 
     async def _run_script(self, supervisor: Supervisor) -> None:
         """Run the script to its final end, unless this node's work is done already."""
-        if not await self._has_work():
+        if not await self._has_work() and not await self._follows_new_run():
             await self._put_files_back()
             self.already_finished = self._node.run_store.finished_error(self._node.script)
             self.is_over = True
@@ -147,6 +147,22 @@ class ScriptRunner:
             await asyncio.wait({self._link_task}, timeout=LINK_END_S)
         self.is_over = True
         self._node.watch.notify()
+
+    async def _follows_new_run(self) -> bool:
+        """Wait for the first machine's `--fresh` if this one has a token and another command; return whether it came.
+
+        Where each machine has a shell loop over experiments, the first machine may still be in the previous one.
+        """
+        node, store, limit_s = self._node, self._node.run_store, self._config.network.join_timeout_s
+        if not join_text() or not store.finished_error(node.script).exit_code:
+            return False
+        self._log.warning(
+            f"another script, or other arguments, have finished the run {node.run_id!r}, so this node waits until the "
+            "first machine starts a new one with --fresh"
+            + (f", for up to {limit_s:g} s (--join-timeout)" if limit_s else "")
+        )
+        await node.watch.until(lambda: not store.is_finished or self._must_end(), limit_s or None)
+        return not store.is_finished
 
     async def _put_files_back(self) -> None:
         if (folder := self._node.checkpointing.folder / SCRIPT_FOLDER).joinpath(ASIDE_FOLDER).exists():

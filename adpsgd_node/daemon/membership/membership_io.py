@@ -31,7 +31,7 @@ from adpsgd_node.core.membership.event import (
     SendPacket,
     Waiting,
 )
-from adpsgd_node.core.membership.member import Member
+from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member
 from adpsgd_node.core.membership.namesake import Namesake, name_taken
 from adpsgd_node.core.membership.packet import Ack, JoinRequest, JoinResponse, Packet, Ping, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity
@@ -43,6 +43,7 @@ from adpsgd_node.daemon.membership.member_log import MemberLog
 from adpsgd_node.daemon.membership.reachability import Reachability
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
+from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import (
@@ -150,6 +151,12 @@ def summarize_error(error: AdpsgdError) -> str:
 def _is_ghost(holder: Member, source: Member) -> bool:
     """Return whether `source` is refused because of an earlier process of itself that has a larger boot number."""
     return holder.id.boot > source.id.boot and (holder.address == source.address or not holder.live)
+
+
+def _has_ended_other_run(response: JoinResponse) -> bool:
+    """Return whether a node refuses because of its own run, which is over. A shell loop starts the next one soon."""
+    is_over = response.source.phase in CONSENSUS_PHASES or not response.source.live
+    return is_over and response.refusal is not None and response.refusal.reason is RefusalReason.RUN
 
 
 def _ghost_of(name: str) -> str:
@@ -294,7 +301,8 @@ class MembershipIo:
         response, effects = self.swim.answer_join(request, self._now())
         self._driver.carry_out(effects)
         self._callbacks.progressed()
-        if response.refusal is not None and self.swim.self_member.live:  # one that is leaving refuses everybody
+        is_expected = not self.swim.self_member.live or _has_ended_other_run(response)  # one that leaves refuses all
+        if response.refusal is not None and not is_expected:
             self._log_refusal(request.source, response.refusal, next(iter(response.members), None))
         return encode_join_response(response)
 
@@ -404,7 +412,9 @@ class MembershipIo:
         if not self._given_up and self._waiting.due("join", self._now()):
             limit_s = 0.0 if self.waits_for_user else self._join_timeout_s
             limit = f"gives up after {limit_s:g} s (--join-timeout)" if limit_s else "never gives up"
-            self._log.warning(f"{text}, and {limit}")
+            is_reason_known = self.waits_for_user or self.disbelief
+            hint = f". {MAY_HAVE_FINISHED}" if not is_reason_known and self._once.due("finished", self._now()) else ""
+            self._log.warning(f"{text}, and {limit}{hint}")
 
     def _handle_refusal(self, reason: RefusalReason, text: str) -> None:
         """End this node if it can never join the run; else log why it was refused, as it tries again."""
@@ -509,6 +519,10 @@ class MembershipIo:
             return
         if response.refusal is not None and not (is_seed or self.swim.joined or self._names_ghost(response)):
             self._log.debug("an earlier member does not admit this node", address=seed, why=response.refusal.detail)
+            return
+        if _has_ended_other_run(response) and not self.swim.joined:
+            why = f"its run is over, and it has yet to begin the run {self._run_id!r}"
+            self._driver.post(JoinFailed(seed, why))
             return
         if not self._accepts(response):
             self._driver.post(JoinFailed(seed, "its run has just been started separately"))

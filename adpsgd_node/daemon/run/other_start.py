@@ -30,7 +30,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.wire.limits import SCHEMA_BYTES
-from adpsgd_node.wire.model import OfferRequest, decode_offer_response, encode_offer_request
+from adpsgd_node.wire.model import OfferRequest, OfferResponse, decode_offer_response, encode_offer_request
 
 MAX_MESSAGE_LENGTH = 8192
 """Leaves room for two commands with the script's arguments."""
@@ -75,7 +75,8 @@ class OtherStart:
         """
         if not self._returns():
             return ""
-        theirs = await self._state_at(address)
+        answer = await ask_without_joining(self._transport, address, self._config)
+        theirs = NOTHING_KNOWN if answer is None else answer.run  # the request to join reports a run of another name
         async with self._deciding:
             if self._fits(theirs):
                 return ""
@@ -116,27 +117,6 @@ class OtherStart:
         self._store.forget()  # its state would make the other run pass for the one that other nodes have trained
         return True
 
-    async def _state_at(self, address: Address) -> RunState:
-        """Return the run's state at a node, without sending this node's.
-
-        The request for an offer has the boot number of a command, and terms that no run has. So the node refuses it,
-        and keeps nothing of it, but its answer has the state.
-        """
-        request = OfferRequest(
-            protocol=PROTOCOL_VERSION,
-            run_id=RunId(self._config.run),
-            schema=SchemaHash(bytes(SCHEMA_BYTES)),
-            source=NodeId(self._config.name, 0),
-            terms=TrainingTerms("none"),
-        )
-        data = encode_offer_request(request)
-        answer = decode_offer_response(
-            await self._transport.call(address, Method.OFFER, data, timeout_s=JOIN_TIMEOUT_S)
-        )
-        # A run of another name is reported by the request to join.
-        has_other_name = answer.refusal is not None and answer.refusal.detail.startswith(OTHER_RUN_PREFIX)
-        return NOTHING_KNOWN if has_other_name else answer.run
-
     def _choice(self, address: Address) -> str:
         """Return the rest of a message: what the run at `address` lacks, and the two commands."""
         newest = self._restorer.newest(None)
@@ -148,3 +128,22 @@ class OtherStart:
             "port, and the others join it. To give up this node's model, and join the other run, type "
             f"`{drop_command(self._config)}`"
         )
+
+
+async def ask_without_joining(transport: Transport, address: Address, config: NodeConfig) -> OfferResponse | None:
+    """Return what the node at an address has of the run; None if its run has another name. Raises what a call raises.
+
+    The request for an offer has the boot number of a command, and terms that no run has. So the node refuses it, and
+    keeps nothing of it, but its answer has the state.
+    """
+    request = OfferRequest(
+        protocol=PROTOCOL_VERSION,
+        run_id=RunId(config.run),
+        schema=SchemaHash(bytes(SCHEMA_BYTES)),
+        source=NodeId(config.name, 0),
+        terms=TrainingTerms("none"),
+    )
+    data = encode_offer_request(request)
+    answer = decode_offer_response(await transport.call(address, Method.OFFER, data, timeout_s=JOIN_TIMEOUT_S))
+    has_other_name = answer.refusal is not None and answer.refusal.detail.startswith(OTHER_RUN_PREFIX)
+    return None if has_other_name else answer

@@ -246,3 +246,11 @@ def test_a_step_time_after_the_script_gets_a_warning(doctor, tmp_path, monkeypat
     (script := tmp_path / "train.py").write_text("print()")
     _, text = doctor(str(script), "--step-time", "8s")
     assert "does not seem to know --step-time 8s" in text
+
+
+def test_a_mounted_bucket_that_cannot_rename_a_folder_fails_the_check(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(os, "rename", Mock(side_effect=OSError(errno.ENOSYS, "Function not implemented")))
+    (result,) = check_folders(NodeConfig(output=tmp_path))
+    assert result.outcome is Severity.FAILED
+    assert "cannot rename a folder" in result.fact
+    assert not list(tmp_path.iterdir())

@@ -29,6 +29,13 @@ def test_torchrun_passes_on_options_that_are_like_its_own(script, ranks, monkeyp
     assert ranks == 1 or Std.from_str(read.tee) in (Std.ALL, dict.fromkeys(range(1, ranks), Std.ALL))
 
 
+def test_the_ranks_do_not_wait_for_those_of_a_launchers_other_machines(monkeypatch) -> None:
+    for name, value in {PREFIX: "1", THREADS: "1", "PET_NNODES": "2", "PET_NPROC_PER_NODE": "8"}.items():
+        monkeypatch.setenv(name, value)
+    read = parse_args(list(with_ranks(("train.py",), "2")[2:]))
+    assert (read.nnodes, read.nproc_per_node) == ("1", "2")
+
+
 def test_several_mig_instances_are_no_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(usable_gpu, "usable_gpus", lambda _: ["MIG-a", "MIG-b"])
     with pytest.raises(ConfigError, match="--per-gpu"):

@@ -106,7 +106,7 @@ ALLREDUCE = {"algorithm": "allreduce", "world_size": "2"}
         *(({"listen": text}, f"listen = '{text}': .*--insecure") for text in ("10.0.0.1:7400", "localhost.example:1")),
         *(({"advertise": text}, f"advertise = '{text}'") for text in ("0.0.0.0:7400", "host:0")),
         ({"listen": "127.0.0.1:65000"}, "http = '': .*65000"),
-        ({"seeds": "a:1,b"}, "seeds = 'b'"),
+        ({"seeds": "a:1,b:"}, "seeds = 'b:'"),
         *(({"seeds": text}, "seeds = '.*a:0': .*with the port") for text in ("a:0", "dns+a://a:0")),
         ({"seeds": "dns+aaaa://a:1"}, r"expected .*dns\+a://"),
         ({"seeds": ",".join(f"h{i}:1" for i in range(65))}, "seeds = '65 addresses': .*64"),
