@@ -16,10 +16,16 @@ PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 # pip checks that version instead.
 WITHOUT_VERSION_CHECK := sed -i '/import runtime_version/d; /^_runtime_version.Validate/,/^)/d'
 
-.PHONY: setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: help setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
+
+# List the verbs, each with the first sentence of its comment.
+help:
+	@awk '/^# / { text = text substr($$0, 2) } \
+	  /^[a-z][a-z0-9-]*:/ { sub(/:.*/, ""); sub(/\. .*/, ".", text); printf "%-16s%s\n", $$0, text } \
+	  /^$$/ { text = "" }' Makefile
 
 # pip would compile every module, on one processor. Of those that match this, tests import few or none; Python
 # compiles these when they are imported.
@@ -122,6 +128,7 @@ fuzz: $(STAMP) $(if $(SANITIZE),sanitized)
 mutation: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m mutation $(DO)
 
+# Copy the package, and compile its kernels with sanitizers, for `make fuzz SANITIZE=1`.
 SANITIZED := build/sanitized
 WATCHED = LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" ASAN_OPTIONS=detect_leaks=0
 sanitized: $(STAMP)
@@ -135,6 +142,7 @@ sanitized: $(STAMP)
 check:
 	@$(MAKE) --no-print-directory --output-sync=line -j2 check-code check-manifests
 
+# Check style, types, layers and generated code.
 check-code: $(STAMP) build/types/adpsgd_cli
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
@@ -160,6 +168,7 @@ check-lowest:
 	$(PYTHON) tests/support/lowest.py $(TORCH) >$(LOWEST).txt
 	$(call check_versions,$(LOWEST),examples)
 
+# Whether the newest versions of the dependencies do.
 NEWEST := build/newest
 check-newest:
 	mkdir -p build
@@ -258,6 +267,7 @@ GPU_PYTHON ?= $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 gpu:
 	@PYTHONPATH=benchmarks $(GPU_PYTHON) -m gpu $(if $(SMALL),--small --device=cpu) $(if $(PARTS),--parts=$(PARTS))
 
+# Download what `make gpu` needs on a machine without a network.
 gpu-wheels: $(STAMP)
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check -c constraints.txt --only-binary=:all: --no-deps \
 	  -d build/wheels aiohttp aiohappyeyeballs aiosignal attrs frozenlist multidict propcache yarl idna dnspython grpcio \
@@ -273,6 +283,7 @@ docs: $(STAMP)
 	PYTHONPATH=tests $(BIN)/python -m support.patches_page
 	$(BIN)/python -m pytest -q tests/unit/test_docs.py
 
+# Remove the environment, builds and caches. The folder runs/ has your models, and stays.
 clean:
-	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-output runs
+	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-output
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
