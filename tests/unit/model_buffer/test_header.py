@@ -1,10 +1,13 @@
 from __future__ import annotations
 
+import ctypes
+import itertools
 import math
 
 import numpy as np
 
 from adpsgd_node.core.run.logged_values import MAX_LOGGED, MAX_LOGGED_NAME_BYTES, Logged
+from adpsgd_node.model_buffer import header as header_module
 from adpsgd_node.model_buffer.header import (
     HEADER_BYTES,
     LOGGED_BYTES,
@@ -50,6 +53,36 @@ def test_every_field_keeps_its_own_value() -> None:
     assert first.step_seconds.tolist()[::1023] == [7, 8]
     first.samples = (1 << 63) + 1
     assert Header(first.memory).samples == (1 << 63) + 1
+
+
+def test_no_two_parts_of_the_header_share_a_byte() -> None:
+    first = header()
+    start = first.memory.ctypes.data
+    spans: dict[str, range] = {}
+    for name, field in vars(Header).items():
+        if isinstance(field, header_module._Text):
+            spans[name] = range(field._slot.start, field._slot.stop)
+        elif isinstance(field, header_module._Plateau | header_module._StepSize):
+            spans[name] = range(8 * field._words.start, 8 * field._words.stop)
+        elif hasattr(field, "offset") and not name.startswith("_"):
+            spans[name] = range(field.offset, field.offset + 8)
+    assert len(spans) > 90
+    for name in ("step_seconds", "gradient", "_digests"):
+        array = getattr(first, name)
+        spans[name] = range(array.ctypes.data - start, array.ctypes.data - start + array.nbytes)
+    tables = {
+        "_LOGGED": header_module.LOGGED_BYTES,
+        "_ASSIGNED": header_module.ASSIGNED_TABLE_BYTES,
+        "_OWN_LANE": header_module.LANE_TABLE_BYTES,
+        "_PEER_LANE": header_module.LANE_TABLE_BYTES,
+        "_AGREEMENT": ctypes.sizeof(first.agreement),
+    }
+    for name, size in tables.items():
+        spans[name] = range(getattr(header_module, name), getattr(header_module, name) + size)
+
+    in_order = sorted(spans, key=lambda name: spans[name].start)
+    assert [pair for pair in itertools.pairwise(in_order) if spans[pair[0]].stop > spans[pair[1]].start] == []
+    assert spans[in_order[-1]].stop <= HEADER_BYTES
 
 
 def test_what_a_script_is_busy_with_is_kept_as_text_and_cut() -> None:
