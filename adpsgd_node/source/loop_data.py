@@ -240,7 +240,8 @@ class LoopData:
             is_ring = {How.ADD, How.SET_ITEM} <= ways
             if in_step and (is_ring or self._goes_with_a_count(code, first)):
                 return None
-            return Role.OTHER if How.REMOVE in ways else Role.HISTORY
+            is_setting = not in_step and all(one.adjusts_item for _, one in found)
+            return Role.OTHER if is_setting or How.REMOVE in ways else Role.HISTORY
         # The skipped epochs count themselves, and a sum that the script compares may be the time of this start.
         is_count = ways == {How.ACCUMULATE} and (_direction(found) or first.name in self._in_exits)
         is_left_alone = is_count or in_step or not self.by_epochs or is_installed(code.code.co_filename)

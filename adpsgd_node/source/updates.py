@@ -59,6 +59,8 @@ class Update:
     """Whether the new value was compared with the old one, as in `if loss < best: best = loss`."""
     is_fresh: bool = False
     """Whether the statements assign the variable here before they have read it."""
+    adjusts_item: bool = False
+    """Whether a fixed item is computed from its old value, as in `weights[1] *= 0.9`. That adds no entry."""
     reads_clock: bool = False
     """Whether the new value may come from a clock."""
     count: int = 0
@@ -157,6 +159,7 @@ class Updates:
             how = How.SET_ITEM
         elif how is How.ASSIGN and name in read:
             how = How.REMOVE if any(isinstance(one, ast.Slice) for one in parts) else How.ACCUMULATE
+        has_fixed_index = isinstance(target, ast.Subscript) and isinstance(target.slice, ast.Constant)
         update = Update(
             name=name,
             owner=owner,
@@ -166,6 +169,7 @@ class Updates:
             branch=branch,
             keeps_best=keeps_best and not is_arithmetic,
             is_fresh=how is How.ASSIGN and not is_read,
+            adjusts_item=how is How.SET_ITEM and has_fixed_index and is_arithmetic,
             reads_clock=value is not None and not CLOCKS.isdisjoint(self.tested(value)),
             count=count,
         )

@@ -55,6 +55,7 @@ HARD_SEEDS_WITH_HABITS = {
     "a resume in the last epoch of a loop over phases": 7075,
     "remaining rows that are as many as those of the noise": 7155,
     "a second stop, after a save in the replay": 7094,
+    "an item of an array that the script computes from too early an epoch": 8162,
 }
 HARD_HABITS = {
     "a cycle in a later fold": Plan(outer_loop="folds", noise="a cycle"),
