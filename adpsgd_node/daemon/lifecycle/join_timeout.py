@@ -25,6 +25,8 @@ async def watch_join(node: DaemonNode, config: NodeConfig) -> None:
     early_s = min(LAST_SEEN_AFTER_S, timeout_s) if timeout_s else LAST_SEEN_AFTER_S
     if await node.watch.until(lambda: node.phase is not Phase.JOINING, early_s):
         return
+    if node.run_store.awaits_reset:  # that wait has its own limit and error
+        return
     last_seen = node.run_store.last_seen(continue_command(config, node.run_store.key_file))
     if last_seen and early_s != timeout_s and not node.session.membership.waits_for_user:
         EventLog("app", max_length=MAX_END_LENGTH).warning(f"no node of run {node.run_id} answers{last_seen}")

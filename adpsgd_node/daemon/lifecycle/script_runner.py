@@ -127,6 +127,9 @@ class ScriptRunner:
                 partial(command_with, typed=typed, config=self._config, by_token=bool(join_text())), self._on_message
             ),
         )
+        store = self._node.run_store
+        is_other_command = store.is_finished and store.finished_error(self._node.script).exit_code != 0
+        store.awaits_reset = is_other_command and bool(join_text())
         self._tasks.start("supervise", self._run_script(self.supervisor))
         self._watch_for_late_script()
 
@@ -138,6 +141,7 @@ class ScriptRunner:
             self.is_over = True
             self._node.watch.notify()
             return
+        self._node.run_store.awaits_reset = False
         try:
             self.exit = await supervisor.run()
         except AdpsgdError as error:
@@ -154,7 +158,7 @@ class ScriptRunner:
         Where each machine has a shell loop over experiments, the first machine may still be in the previous one.
         """
         node, store, limit_s = self._node, self._node.run_store, self._config.network.join_timeout_s
-        if not join_text() or not store.finished_error(node.script).exit_code:
+        if not store.awaits_reset:
             return False
         self._log.warning(
             f"another script, or other arguments, have finished the run {node.run_id!r}, so this node waits until the "

@@ -85,6 +85,7 @@ MAX_WITNESSES = 3
 """Most peers that are asked whether they take an earlier start of this node for a later one."""
 LOG_AGAIN_S = 300.0
 LOG_WAITING_S = 10.0
+RUN_IS_OVER = "its run is over, and it has yet to begin the next one"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -412,7 +413,7 @@ class MembershipIo:
         if not self._given_up and self._waiting.due("join", self._now()):
             limit_s = 0.0 if self.waits_for_user else self._join_timeout_s
             limit = f"gives up after {limit_s:g} s (--join-timeout)" if limit_s else "never gives up"
-            is_reason_known = self.waits_for_user or self.disbelief
+            is_reason_known = self.waits_for_user or self.disbelief or RUN_IS_OVER in why
             hint = f". {MAY_HAVE_FINISHED}" if not is_reason_known and self._once.due("finished", self._now()) else ""
             self._log.warning(f"{text}, and {limit}{hint}")
 
@@ -521,8 +522,7 @@ class MembershipIo:
             self._log.debug("an earlier member does not admit this node", address=seed, why=response.refusal.detail)
             return
         if _has_ended_other_run(response) and not self.swim.joined:
-            why = f"its run is over, and it has yet to begin the run {self._run_id!r}"
-            self._driver.post(JoinFailed(seed, why))
+            self._driver.post(JoinFailed(seed, RUN_IS_OVER))
             return
         if not self._accepts(response):
             self._driver.post(JoinFailed(seed, "its run has just been started separately"))
@@ -543,7 +543,7 @@ class MembershipIo:
             self._give_up(error)
             return False
         if objection:
-            self.waits_for_user |= is_seed
+            self.waits_for_user |= is_seed and objection != RUN_IS_OVER
             self._driver.post(JoinFailed(address, objection))
         return not objection
 

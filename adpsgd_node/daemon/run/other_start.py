@@ -22,7 +22,7 @@ from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, Returning
+from adpsgd_node.daemon.membership.membership_io import JOIN_TIMEOUT_S, RUN_IS_OVER, Returning
 from adpsgd_node.daemon.run.next_commands import continue_command, drop_command
 from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.errors import JoinError
@@ -77,6 +77,9 @@ class OtherStart:
             return ""
         answer = await ask_without_joining(self._transport, address, self._config)
         theirs = NOTHING_KNOWN if answer is None else answer.run  # the request to join reports a run of another name
+        # A finished node does not end while a member still lacks the model, so it would never begin the next run.
+        if self._store.awaits_reset and theirs.finished and theirs.generation == self._store.state.generation:
+            return RUN_IS_OVER
         async with self._deciding:
             if self._fits(theirs):
                 return ""

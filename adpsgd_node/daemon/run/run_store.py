@@ -107,6 +107,8 @@ class RunStore:
         """Whether the scripts have ended before the run's target, so that the run stays open. `decide_end` sets it."""
         self.supervises = False
         """Whether this node starts its script, and so learns how the script ends."""
+        self.awaits_reset = False
+        """Whether this node has a join token, and another command than the one that has finished the run."""
         self.repeats_script = False
         """Whether that script is to run even if the run is finished, as its previous start has not ended well."""
         self.samples_before_target = 0
