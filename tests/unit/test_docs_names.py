@@ -49,11 +49,11 @@ FOREIGN_NAMES = {
     *("EarlyStoppingCallback", "EMAWeightAveraging", "OptimizedModule", "set_default_device", "set_default_dtype"),
     *("singleProcessOOMKill", "max_time", "random_split", "VAST_TCP_PORT_7400", "RUNPOD_TCP_PORT_7400"),
     *("update_bn", "safetensors_support", "unflatten_tensor_state_dict", "resume_from_checkpoint", "load_state"),
-    *("ReadOnlyMany", "ReadWriteMany", "OptimWrapper"),
+    *("ReadOnlyMany", "ReadWriteMany", "OptimWrapper", "ThreadDataLoader", "push_to_hub", "WANDB_RUN_GROUP"),
 }
 """Names of Kubernetes, Slurm, Linux, wandb, PyTorch, its libraries and GPU providers that our source lacks."""
 USERS_FILES = {"FILE.json", "my_job.py", "my_job", "use.py", "logging.py", "get_batch", "train_gpt2.py"}
-USERS_FILES |= {"config/train_shakespeare_char.py"}
+USERS_FILES |= {"config/train_shakespeare_char.py", "task.yaml"}
 """Files of users in examples."""
 
 
