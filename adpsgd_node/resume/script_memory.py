@@ -154,6 +154,10 @@ class ScriptMemory:
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
         self._older_setup: Snapshot | None = None
         """The part of the snapshot that the script's own checkpoint has not replaced; see `_keep_loaded_values`."""
+        self._first_best: list[Value] = []
+        """The scores of an edited script, with what they decide, as they were before its replay."""
+        self._has_rewritten_best = False
+        """Whether the replay has saved over a best model from before the restart, which the node then puts back."""
         self._hidden_scores = best_files.HiddenScores(self._stored)
         self._folders: EarlierFolders | None = None
         self._has_compared_texts = False
@@ -259,6 +263,7 @@ class ScriptMemory:
         if self._first_epoch is None:
             self._first_epoch = point.epoch
             self._keep_loaded_values(point)
+            self._note_first_best()
         if self._older_setup is not None and point.epoch >= self._older_setup.epoch:
             self._restore_older_setup(self._older_setup, point)
         if files is not None and self.is_catching_up:
@@ -298,6 +303,18 @@ class ScriptMemory:
         if self._variables is not None and point.epoch == snapshot.epoch:
             with self._reading_script():
                 self._variables.restore([value for value in snapshot.values if not value.lost])
+
+    def _note_first_best(self) -> None:
+        if self._variables is not None and self._phase is Phase.REPEATING and self._is_edited:
+            with self._reading_script():
+                self._first_best = [value for value in self._variables.capture() if value.is_of_best]
+
+    def _forget_replayed_best(self, variables: LoopVariables) -> None:
+        """Let an edited script's best score begin again, if the earlier files take the place of the replay's model."""
+        first, self._first_best = self._first_best, []
+        if first and self._has_rewritten_best and not any(value.lost for value in first):
+            with self._reading_script():
+                variables.restore(first)
 
     def _read_loop(self, point: Point, *, again: bool) -> None:
         known = self._variables
@@ -366,6 +383,8 @@ class ScriptMemory:
     def _note_replayed_files(self, files: KeptFiles) -> set[str]:
         """Find the files of the replay's own best score, and return all that it has changed since the last call."""
         recent = files.take_recent()
+        if self._first_best and not (recent - files.created).isdisjoint(best_files.paths_of(self._stored)):
+            self._has_rewritten_best = True
         if self._variables is not None and self._repeats_own_epochs(files):
             with self._reading_script():
                 self._replayed_best.note(recent & files.created, self._variables.capture)
@@ -560,6 +579,8 @@ class ScriptMemory:
         unsure, self._unsure = self._unsure, None
         atexit.unregister(self._at_exit)
         variables = None if self._has_finished else self._variables
+        if variables is not None:
+            self._forget_replayed_best(variables)
         # If the script has skipped the epoch of that file, it has measured the missing score again.
         if unsure and variables and best_files.scores_of(variables.capture()) == best_files.scores_of(unsure.values):
             self.warn_of_best(unsure, "the file of that model has changed since the score was stored")

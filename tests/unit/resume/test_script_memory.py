@@ -279,8 +279,9 @@ def test_counts_of_steps_and_sums_of_one_epoch_begin_again(desk: Desk) -> None:
 
 def test_after_an_edit_the_history_goes_on_and_the_best_model_is_kept_beside_the_new_one(desk: Desk) -> None:
     desk.start(PLAIN.replace("torch.save(loss, saved[-1])", "write(saved[-1], 0)"), stop=75)
-    ((best, _, history, _),) = desk.start(PLAIN, before=75, edits=1)
-    assert (best, history[:4], torch.load("best.before-restart.pt")) == (5.0, [2.5, 1.5, 0.5, 1.5], 0.5)
+    ((best, best_at, history, of_file),) = desk.start(PLAIN, before=75, edits=1)
+    assert (history[:4], torch.load("best.before-restart.pt")) == ([2.5, 1.5, 0.5, 1.5], 0.5)
+    assert (best, best_at, of_file) == (5.5, 7, 5.5), "the score must be that of the model in the file"
     (warning,) = desk.warnings
     assert "was edited" in warning
     assert "best.before-restart.pt" in warning
