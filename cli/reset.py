@@ -17,6 +17,7 @@ from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
 from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
+from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.errors import AdpsgdError, HandshakeError, TransportError, WireError
@@ -74,7 +75,7 @@ async def _is_running(transport: object, address: Address, run_id: RunId, source
     )
     try:
         answer = await transport.call(address, Method.OFFER, encode_offer_request(request), timeout_s=ASK_TIMEOUT_S)
-        refusal = decode_offer_response(answer).refusal
+        offer = decode_offer_response(answer)
     except HandshakeError as error:
         raise AdpsgdError(
             f"nothing was changed: the node at {address} may belong to this run, but does not answer without the right "
@@ -82,7 +83,10 @@ async def _is_running(transport: object, address: Address, run_id: RunId, source
         ) from None
     except (TransportError, WireError):
         return False
-    return refusal is None or not refusal.detail.startswith(OTHER_RUN_PREFIX)
+    has_other_run = offer.refusal is not None and offer.refusal.detail.startswith(OTHER_RUN_PREFIX)
+    # Such a node trains nothing, and follows the reset when it joins. In a shell loop, it waits for just that.
+    waits_outside = offer.phase is Phase.JOINING and offer.run.finished and not offer.has_model
+    return not (has_other_run or waits_outside)
 
 
 def check_stopped(folders: Sequence[RunFolder], network: NetworkConfig) -> None:

@@ -58,14 +58,20 @@ async def test_a_node_waits_for_a_seed_whose_run_is_over_to_begin_the_next(nodes
 
 
 async def test_a_node_with_a_token_and_other_arguments_waits_for_the_first_machines_fresh(nodes: Nodes) -> None:
-    folder, address = nodes.folder, f"127.0.0.1:{free_ports(1)[0]}"
+    first_port, second_port = free_ports(2)
+    folder, address = nodes.folder, f"127.0.0.1:{first_port}"
     of_first = ["--invite", f"--listen={address}", f"--key-file={folder / 'run.key'}", f"--output={folder / 'a'}"]
     script, other_script = [str(TRAINER)], [str(TRAINER), f"--log={folder / 'other.jsonl'}"]
-    first = nodes.start("a", *of_first, "--samples=200", "--stay", script=script)
-    await first.says("the run is finished")
+    first = nodes.start("a", *of_first, "--stay", script=script)
+    await first.training()
     token = {"ADPSGD_JOIN": join_token(nodes)}
     of_second = [f"--output={folder / 'b'}", f"--key-file={folder / 'run.key'}"]
-    assert await nodes.start("b", *of_second, script=script, environment=token).ended() == 0
+    of_second.append(f"--listen=127.0.0.1:{second_port}")  # the first node's checkpoint has this address
+    second = nodes.start("b", *of_second, script=script, environment=token)
+    await second.training()
+    await first.end_run_soon()
+    assert await second.ended() == 0
+    await first.says("the run is finished")
 
     impatient = nodes.start("b", *of_second, "--join-timeout=2", script=other_script, environment=token)
     assert await impatient.ended() == RunFinishedError.exit_code

@@ -190,7 +190,8 @@ class ScriptRunner:
         if not await confirm_finished_with_peers(node):
             return True
         if not store.repeats_script:
-            await in_thread(partial(experiment.warn_if_edited, command))
+            if not store.awaits_reset:  # the changed experiment is yet to be trained
+                await in_thread(partial(experiment.warn_if_edited, command))
             return False
         if node.phase is Phase.JOINING:  # the script needs no other node
             node.enter(Phase.IDLE)
