@@ -117,6 +117,10 @@ class TrainerMemory:
         state.log_history = self._stored(_HISTORY, state.log_history)
         vars(state).update(self._stored(_TOTALS, {}))
         self._trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen  # for the tokens per second
+        if not hasattr(self._trainer, "_initial_global_step"):
+            # Transformers 4 divides its sum of losses by all steps for `train_loss`, not by those of this start.
+            losses = [entry["loss"] for entry in state.log_history if isinstance(entry.get("loss"), float)]
+            self._trainer._total_loss_scalar = sum(losses) / max(1, len(losses)) * state.global_step
         # Without the earlier best, forget that of repeated steps, too: it has no checkpoint.
         vars(state).update(self._stored(_BEST, {}) if self.knows_best else dict.fromkeys(self._fields(_OF_BEST)))
         if self.knows_best:

@@ -101,6 +101,21 @@ def test_transformers_logs_and_saves_each_step_once(train, tracker, stop_at, kep
     assert [(entry["step"], entry["loss"]) for entry in state.log_history[:-1]] == [(step, 2) for step in steps]
 
 
+def test_the_mean_loss_is_right_where_the_trainer_divides_it_by_all_steps(train, monkeypatch):
+    def first_step(trainer):
+        """Behave as Transformers 4, which has no such attribute, and averages from step 0."""
+        if trainer.state.global_step < 40:
+            raise AttributeError
+        return 0
+
+    monkeypatch.setattr(
+        "transformers.Trainer._initial_global_step", property(first_step, lambda *_: None), raising=False
+    )
+    train(stop_at=27)
+    state = train(daemon={"samples_before": 270})
+    assert state.log_history[-1]["train_loss"] == pytest.approx(2, abs=0.11)  # two no-op steps add their loss
+
+
 def test_a_second_kill_among_the_repeated_steps_loses_nothing(train, tracker):
     train(stop_at=27)
     train(stop_at=18, daemon={"samples_before": 50})
