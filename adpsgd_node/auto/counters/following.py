@@ -87,6 +87,8 @@ class CounterDriver(EpochDriver):
         """The index of the batches, if `--counter` names it, and it follows the run apart from these counters."""
         self._in_step: list[Site] = []
         """All sites that have proven to grow with the optimizer."""
+        self._between_passes: set[Site] = set()
+        """The sites outside the loop over the loader, such as `epoch += 1`."""
         self._steps = self._unproven = 0
         """`_steps`: the script's steps so far. `_unproven`: how many of them count toward `PROBATION`."""
         self._position = self._jumped = 0
@@ -157,7 +159,7 @@ class CounterDriver(EpochDriver):
         self._follow_epochs()
         self._propose_target()
         if self._main is None:
-            self._await_main()
+            self._await_main(active)
         # A second counter may begin to follow a few steps after the main counter.
         observed_steps = self._unproven if self._main is None else self._steps
         self._advice.after_step(may_be_early=observed_steps < PROBATION)
@@ -174,14 +176,28 @@ class CounterDriver(EpochDriver):
         if self._epochs.ends_rounds and self.loop.pass_is_prolonged and not self.loop.run().ended:
             self._epochs.end_round()
 
-    def _await_main(self) -> None:
-        """Count a step without a main counter. A late node makes no-op steps as long as one may still turn up."""
+    def _await_main(self, active: list[Site]) -> None:
+        """Count a step without a main counter. A late node makes no-op steps as long as one may still turn up.
+
+        active: the sites that have counted since the step before.
+        """
         # A script may only look at its loader, and then slice its data by hand. No pass would ever end its wait.
         is_in_skipped_pass = self.loop.step_was_of_pass and self.loop.steps.skipping(self.loop.run())
         if self._unproven < PROBATION and not is_in_skipped_pass:
             self._unproven += 1
-        if self._waits_for_main(expected=self._expects_main):
+        # In a loop over a loader, two steps show whether anything counts them. With little data, further no-op steps
+        # would use up whole epochs.
+        is_known = self._steps > 1 and self._epochs.depth is not None and not self._begins_with_epoch
+        has_no_counter = is_known and not any(map(self._may_become_main, active))
+        if self._waits_for_main(expected=self._expects_main and not has_no_counter):
             self.loop.skip_step(catching_up=True)
+
+    def _may_become_main(self, site: Site) -> bool:
+        """Return False for an index that paces the optimizer, and for what counts the epochs."""
+        if not site.is_loop:
+            return site not in self._between_passes
+        is_pacing_index = site.key in self._carried.uses.pacing
+        return not is_pacing_index and (site.reads_data or site.named)
 
     def _read(self, stack: Stack, active: list[Site]) -> None:
         """Read the running loops. active: the sites that have counted in this step, if one may begin to follow."""
@@ -192,6 +208,8 @@ class CounterDriver(EpochDriver):
             self.ends_range_with_pass = self._epochs.end_range_with_pass(self.loop.took_last_batch)
             if self._epochs.depth:
                 keep_loaded_settings(self.loop, stack.epoch_loop(self._epochs.depth).site)
+            if (depth := self._epochs.depth) is not None:
+                self._between_passes = {site for site in SITES.values() if not stack.may_be_inside(site, depth)}
             self._expects_main = self._expects_main if self._has_left_epochs else self._may_have_main(stack)
         if not self.loop.steps.detached:
             self._carried.read(stack, list(self._counters.values()), self._epochs.depth)

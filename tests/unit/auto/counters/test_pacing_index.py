@@ -89,6 +89,16 @@ def test_an_index_begins_its_pass_at_the_runs_batch_after_a_slow_validation(
     assert max(index for _, _, index, _ in counted.noted) < 200
 
 
+@pytest.mark.parametrize("after_pass", ["", "    rounds += 1\n"], ids=["plain", "with a count of epochs"])
+def test_a_restarted_script_trains_at_once_although_its_index_is_named(counted: CountedScript, after_pass: str) -> None:
+    source = WARM_UP.replace("HEADER", "enumerate(loader)").replace(
+        "len(taken), wanted", "epoch, script.header.samples"
+    )
+    counted.run(f"    rounds = 0{source}{after_pass}", samples=200, counter=("i",), before=400, others=0)
+    samples = [own for _, _, epoch, own in counted.noted if epoch == 2]
+    assert samples[0] < samples[1] < samples[2], "the first steps of the epoch must not be no-op steps"
+
+
 def test_an_index_that_is_not_named_gets_the_advice(counted: CountedScript) -> None:
     counted.run(WARM_UP.replace("HEADER", "Bar(enumerate(loader))"), samples=200)
     assert [warning.endswith("--counter i") for warning in counted.warnings] == [True]
