@@ -183,7 +183,8 @@ class LoopData:
             return None
         counts = _direction(found) or _direction(self._updates[place[-1]])
         # `epoch += 1` ends each round of `while True:`. An earlier `continue` makes it seem to depend on the score.
-        if all(code.loops and update.count and update.branch is None for code, update in found):
+        is_conditional = any(update.branch is not None or update.has_test for _, update in found)
+        if not is_conditional and all(code.loops and update.count for code, update in found):
             counts = 0
         groups = {
             key_of(code.module, update.branch) if update.branch else f"{code.module}:{update.line}"

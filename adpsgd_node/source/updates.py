@@ -55,6 +55,8 @@ class Update:
     """The names that decide whether the change happens, or which value is chosen."""
     branch: ast.If | None
     """The innermost `if` around the change."""
+    has_test: bool = False
+    """Whether the value itself has a test, as in `0 if loss < best else waited + 1`."""
     keeps_best: bool = False
     """Whether the new value was compared with the old one, as in `if loss < best: best = loss`."""
     is_fresh: bool = False
@@ -140,9 +142,8 @@ class Updates:
         if not name or (how is How.ASSIGN and self._fills_cache(target, name, branch)):
             return
         parts, read = list(walk([value] if value else [])), names_in(value) if value else Names()
-        for part in parts:
-            if isinstance(part, ast.IfExp | ast.Compare):
-                conditions |= self.tested(getattr(part, "test", part))
+        tests = [getattr(part, "test", part) for part in parts if isinstance(part, ast.IfExp | ast.Compare)]
+        conditions = conditions.union(*map(self.tested, tests))
         extremes = (one for one in parts if isinstance(one, ast.Call) and called_name(one) in _EXTREMES)
         is_extreme = any(name in names_in(one) for call in extremes for one in call.args if type(one) is not ast.BinOp)
         count = next(filter(None, (_count(part, name) for part in parts)), 0)
@@ -167,6 +168,7 @@ class Updates:
             line=target.lineno,
             conditions=conditions | {called_name(value)} if isinstance(value, ast.Call) else conditions,
             branch=branch,
+            has_test=bool(tests),
             keeps_best=keeps_best and not is_arithmetic,
             is_fresh=how is How.ASSIGN and not is_read,
             adjusts_item=how is How.SET_ITEM and has_fixed_index and is_arithmetic,
