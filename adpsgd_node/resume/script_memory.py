@@ -310,7 +310,7 @@ class ScriptMemory:
                 self._first_best = [value for value in self._variables.capture() if value.is_of_best]
 
     def _forget_replayed_best(self, variables: LoopVariables) -> None:
-        """Let an edited script's best score begin again, if the earlier files take the place of the replay's model."""
+        """Reset an edited script's best score if the earlier files have taken the place of the replay's model."""
         first, self._first_best = self._first_best, []
         if first and self._has_rewritten_best and not any(value.lost for value in first):
             with self._reading_script():

@@ -1,4 +1,4 @@
-"""Let a machine with a new host name continue the run that its volume holds.
+"""Choose the name and the folder with which a machine of a new host name continues the run on its volume.
 
 A node's name and folder follow its host's name, which a launcher changes whenever it replaces the machine. So a node
 without a folder of its own takes the name and the folder of a stopped node, and is then that node's next start.

@@ -185,7 +185,7 @@ class Advice:
             return
         needed = "the epochs of all stages together" if outer.has_stages else "the script's number of epochs"
         warn(
-            f"the loop over epochs in {outer.place} gives the run no target, so the nodes cannot agree on their model "
+            f"the loop over epochs in {outer.place} gives the run no target, so the nodes may not agree on a model "
             f"before that loop saves its last file. The run needs {needed}",
             options=("--epochs", str(outer.rounds) if outer.rounds and not outer.has_stages else "N"),
         )

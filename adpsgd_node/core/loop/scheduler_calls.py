@@ -20,7 +20,7 @@ Batches that the script skips without a call, as after running out of memory, ar
 position like the samples of other nodes.
 
 A call also counts once if the script's own counter follows the run, and each node makes the call as often as one
-machine does, as in `if step % 1000 == 0: scheduler.step()`.
+machine does, as in `if step % 1000 == 0: scheduler.step()`. So it does if each node makes all steps of the script.
 """
 
 from __future__ import annotations
@@ -156,6 +156,9 @@ class SchedulerCalls:
         steps, passes = self._steps, self._steps.passes
         if steps.made <= BEGINS_WITHIN:
             self.run_began(run)
+        if steps.has_fixed_epochs and not run.target:  # the script's own count ends the run, as in MONAI
+            self.visits += 1
+            return
         if not self.within_passes and any(passes.sizes) and passes.may_be_between_passes:
             if self.own_position and not (self.between_passes or self.is_resumed):
                 self.own_position -= self._repeated_epochs(self.own_position)

@@ -75,6 +75,8 @@ class Steps:
         """Those of them that it has declared as extra; see `ExtraSamples`."""
         self.least = 0
         """The progress that the script's own counter shows for the end of its next step; 0 if no counter follows."""
+        self.has_fixed_epochs = False
+        """Whether the script takes `len(loader)` batches as an epoch, so that each node makes all its steps."""
         self.is_visited_by_all = False
         """Whether the script is at a place that each node visits as often as one machine.
 

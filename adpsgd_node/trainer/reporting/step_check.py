@@ -99,7 +99,7 @@ class StepCheck:
         if self.has_fixed_epochs or this is None or driver.has_counter or driver.ends_range_with_pass:
             return self.has_fixed_epochs
         if this.shape is not None and (found := epoch_by_length(_length_of(this))):
-            self.has_fixed_epochs = True
+            self.has_fixed_epochs = self._steps.has_fixed_epochs = True
             self.note_all_steps()
             self.warn(
                 f"the script takes len(loader) batches as an epoch ({found}), however many of them other nodes train. "

@@ -53,7 +53,7 @@ def test_help_fits_on_a_page_and_leads_to_the_rest(command: str) -> None:
     help_text = CliRunner().invoke(build(command), [command, "--help"], env={"COLUMNS": "80"}).output
     assert len(help_text.splitlines()) <= 66
     options = [line.split()[1] for line in help_text.splitlines() if re.match("│ +-", line)]
-    assert {"--seeds", "--listen", "--samples", "--output", "--help-all"} <= set(options)
+    assert {"--seeds", "--listen", "--metered", "--output", "--help-all"} <= set(options)
     assert command != "up" or {"--auto", "--invite", "--fresh", "--ranks"} <= set(options)
     assert len(options) <= 15 + len(["--help", "--help-all"])
     assert "--chunk-bytes " not in help_text.partition("Arguments")[2]

@@ -358,6 +358,22 @@ def test_habits_that_go_wrong_on_several_nodes_are_named_with_their_line(script,
     assert [words in text and f"{__file__}:" in text for text in said()] == [True] * bool(words and others)
 
 
+def test_the_schedule_of_an_engine_that_makes_all_steps_counts_each_call_once(script, said):
+    scheduler = torch.optim.lr_scheduler.StepLR(script.optimizer, 1, 0.5)
+    loader, positions = joined(script, epochs=0, others=1), []
+    state, batches = SimpleNamespace(epoch_length=len(loader)), itertools.chain.from_iterable([loader] * 20)
+    for _ in range(4):
+        state.count = 0
+        while True:
+            state.count += script.train([next(batches)])
+            if state.count == state.epoch_length:
+                break
+        scheduler.step()
+        positions.append(scheduler.last_epoch)
+    assert positions == [1, 2, 3, 4]
+    assert len(said()) == 1
+
+
 @pytest.mark.parametrize("unchanged", [False, True])
 def test_a_step_on_a_loader_of_another_size_is_named_at_once(script, said, monkeypatch, unchanged):
     monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES * unchanged)
