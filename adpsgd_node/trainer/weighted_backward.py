@@ -18,12 +18,12 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
 
 from adpsgd_node.system.patches import Patch
 
@@ -47,8 +47,8 @@ def backward_with(
         backward(tensors, *given, **named)
         return
     try:
-        groups = (group["params"] for optimizer in optimizers for group in optimizer.param_groups)
-        trained = list({id(parameter): parameter for group in groups for parameter in group}.values())
+        listed = [one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]]
+        trained = list(dict(zip(map(id, listed), listed, strict=True)).values())  # two optimizers may share one
         _multiply_gradients(trained, 1 / weight)
         try:
             with _checking(trained) if _check_is_due(trained) else contextlib.nullcontext():
@@ -76,22 +76,29 @@ def backward_weight(weight: float, optimizers: Iterable[Any]) -> Iterator[None]:
 
 
 def _multiply_gradients(parameters: Sequence[Tensor], factor: float) -> None:
+    gradients = [gradient for parameter in parameters if (gradient := parameter.grad) is not None]
+    plain = [gradient for gradient in gradients if type(gradient) is Tensor and not gradient.requires_grad]
+    if len(plain) < len(gradients):
+        _multiply_special_gradients(parameters, factor)
+    if not plain:
+        return
     # torch fuses only tensors of one device and dtype.
-    alike = defaultdict[tuple[torch.device, torch.dtype], list[Tensor]](list)
+    for (device, _), ((alike,), _) in _group_tensors_by_device_and_dtype([[*plain]]).items():
+        # On the CPU, torch would make a tensor of a plain number for each gradient.
+        by: Any = torch.tensor(factor, dtype=torch.float64, device="cpu") if device.type == "cpu" else factor
+        torch._foreach_mul_(cast("list[Tensor]", alike), by)
+
+
+def _multiply_special_gradients(parameters: Sequence[Tensor], factor: float) -> None:
+    """Multiply the gradients that a fused call cannot take."""
     for parameter in parameters:
         if (gradient := parameter.grad) is None:
             continue
         if gradient.requires_grad:  # after `create_graph=True`, the factor must be a part of the gradient's graph
             with torch.enable_grad():
                 parameter.grad = gradient * factor
-        elif type(gradient) is Tensor:
-            alike[gradient.device, gradient.dtype].append(gradient)
-        else:  # this rank's shard of a `DTensor`
+        elif type(gradient) is not Tensor:  # this rank's shard of a `DTensor`
             getattr(gradient, "_local_tensor", gradient).mul_(factor)
-    for (device, _), gradients in alike.items():
-        # On the CPU, torch would make a tensor of a plain number for each gradient.
-        by: Any = torch.tensor(factor, dtype=torch.float64, device="cpu") if device.type == "cpu" else factor
-        torch._foreach_mul_(gradients, by)
 
 
 def _check_is_due(parameters: Sequence[Tensor]) -> bool:
