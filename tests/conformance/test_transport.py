@@ -301,11 +301,12 @@ async def test_sender_waits_while_the_receiver_takes_nothing(cluster: Cluster) -
     peer = await cluster.node().serve({Method.DELIVER: answer}, {StreamMethod.EXCHANGE: handler})
     caller = cluster.node()
     stream = await caller.open(peer, StreamMethod.EXCHANGE)
-    total, sent = 64, 0
+    # gRPC doubles its window while data arrives quickly, at times to more than 64 MiB.
+    total, sent = 512, 0
 
     async def send() -> None:
         nonlocal sent
-        for _ in range(total):
+        while sent < total:
             await stream.send(bytes(1024 * 1024))
             sent += 1
         await stream.end()
@@ -318,6 +319,7 @@ async def test_sender_waits_while_the_receiver_takes_nothing(cluster: Cluster) -
         await call(caller, peer)
         calls_without_a_send = calls_without_a_send + 1 if sent == before else 0
     assert sent < total
+    total = sent + 8
     release.set()
     await within(sending)
     assert await within(stream.receive()) is None
