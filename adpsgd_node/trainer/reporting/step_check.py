@@ -65,8 +65,6 @@ class StepCheck:
         self.reader = 0
         """The thread that has taken a batch from the loader since the last step; 0 if none has."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
-        self.has_fixed_epochs = False
-        """Whether the user knows that the script's epochs have a fixed length. No option helps, so none is advised."""
         self._header = header
         self._header.makes_all_steps = 0  # an earlier script may have set it
         self._other_data: int | None = None
@@ -89,6 +87,11 @@ class StepCheck:
             self._topics.add(topic)
             warn(reworded(message), options=options)
 
+    @property
+    def has_fixed_epochs(self) -> bool:
+        """Whether the user knows that the script's epochs have a fixed length. No option helps, so none is advised."""
+        return self._steps.has_fixed_epochs
+
     def note_all_steps(self) -> None:
         """Note that the script's loop does not get shorter by the steps of other nodes, so no speed-up is claimed."""
         self._header.makes_all_steps = 1
@@ -99,7 +102,7 @@ class StepCheck:
         if self.has_fixed_epochs or this is None or driver.has_counter or driver.ends_range_with_pass:
             return self.has_fixed_epochs
         if this.shape is not None and (found := epoch_by_length(_length_of(this))):
-            self.has_fixed_epochs = self._steps.has_fixed_epochs = True
+            self._steps.has_fixed_epochs = True
             self.note_all_steps()
             self.warn(
                 f"the script takes len(loader) batches as an epoch ({found}), however many of them other nodes train. "
