@@ -90,7 +90,8 @@ def choose_name(config: NodeConfig, *, is_named: bool, per_gpu: bool) -> NameCho
         has_other_layout = per_gpu and node.path.name == node.name  # no node of a GPU would have that folder
         if is_free and not has_other_layout and _claim(node, config):
             return NameChoice(node.name, _taken(node, config))
-    return own if answers else NameChoice(config.name, _none_is_free(newest))
+    seed_has_folder = any(node.name in running for node in candidates)
+    return own if seed_has_folder else NameChoice(config.name, _none_is_free(newest))
 
 
 def _stored_nodes(config: NodeConfig, *, per_gpu: bool) -> list[StoredNode]:

@@ -77,6 +77,14 @@ def test_the_folder_of_a_running_node_is_left_alone() -> None:
     assert "is in use" in chosen.warning
 
 
+@pytest.mark.parametrize(("seed", "warns"), [("a", False), ("b", True)])
+def test_only_a_seed_that_has_a_used_folder_spares_the_warning(monkeypatch, seed: str, warns: bool) -> None:
+    seed_answers(monkeypatch, seed, 0)
+    with closing(lock_file(store("a", 100) / "checkpoints/.lock")):
+        chosen = choice("x", seeds=(seed,))
+    assert (chosen.name, bool(chosen.warning)) == ("x", warns)
+
+
 def test_a_node_stops_if_the_locks_of_other_machines_cannot_be_seen(monkeypatch) -> None:
     before = set(store("a", 100).rglob("*"))
     monkeypatch.setattr(new_host, "are_locks_shared", lambda _: False)
