@@ -16,4 +16,4 @@ configMapGenerator:
       - node.toml
 images:
   - name: adpsgd-node
-    newTag: "0.7.0"
+    newTag: "0.8.0"
