@@ -170,6 +170,24 @@ def many_divided(result: Result) -> str:
     return markdown(["machines", "held-out loss (speed-up)", "seconds, of one machine's"], rows)
 
 
+def early_stopping(result: Result) -> str:
+    """Format each seed's figures, and compare the means of the nodes with those of one machine."""
+
+    def by_seed(runs: Sequence[Result]) -> list[str]:
+        forms = {"loss": "{:.3f}", "epochs": "{}", "seconds": "{:.0f}"}
+        return [", ".join(form.format(run[key]) for run in runs) for key, form in forms.items()]
+
+    def mean(runs: Sequence[Result], key: str) -> float:
+        return statistics.fmean(run[key] for run in runs)
+
+    alone, nodes = result["alone"], result["nodes"]
+    rows = [["one", *by_seed(alone), ""]]
+    if alone and nodes:
+        sooner = mean(alone, "seconds") / mean(nodes, "seconds")
+        rows.append(["4 nodes", *by_seed(nodes), _beside(mean(nodes, "loss"), mean(alone, "loss"), sooner)])
+    return markdown(["machines", "held-out loss, by seed", "epochs", "seconds", "mean loss (speed-up)"], rows)
+
+
 def scaling(result: Result) -> str:
     rows = [
         [
@@ -462,6 +480,7 @@ PARTS = {
         'DO="table --tasks fine-tuning --rows 2 --step-s 0.01"',
         speed_up,
     ),
+    "everyday": Part("The everyday script", 'make -s speed-up DO="everyday"', 'DO="everyday --small"', early_stopping),
     "many-divided": Part(
         "Up to 32 nodes", 'make -s speed-up DO="many"', 'DO="many --small --nodes 2"', many_divided, plots.loss_curves
     ),

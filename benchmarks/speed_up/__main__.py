@@ -8,6 +8,7 @@
     make speed-up DO=table                            # tiny models, with simulated compute
     make speed-up DO=links                            # the same over slow links
     make speed-up DO=many                             # accumulation on up to 32 nodes; takes 14 GB of memory
+    make speed-up DO=everyday                         # a script that stops early and keeps its best epoch, on 4 nodes
     make speed-up DO="long --step-s 0.15"             # 32,768 steps on 16 nodes; prints only the JSON object
     make speed-up DO=pretrained                       # pretrained models, whose steps compute
     make speed-up DO="pretrained --cells resnet-4"    # measure only these cells; without names, only print the table
@@ -31,9 +32,9 @@ from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import computing, many_divided, pretrained, recipes, slow_speed_up, speed_up
+from figures.parts import computing, early_stopping, many_divided, pretrained, recipes, slow_speed_up, speed_up
 
-from speed_up import many
+from speed_up import everyday, many
 from speed_up.computing import table as computing_table
 from speed_up.computing.cells import RECIPES, Kind
 from speed_up.long_run import long_run
@@ -71,7 +72,7 @@ def print_rates(task: Task, data: Path) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["computing", "recipes", "table", "links", "pretrained", "many", "long", "rates", "links-rates"]
+    verbs = ["computing", "recipes", "table", "links", "pretrained", "many", "everyday", "long", "rates", "links-rates"]
     parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first five")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
@@ -102,6 +103,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         store = many.Table(folder.absolute(), options.small)
         failed, found = store.measure(options.nodes), store.results()
         print(many_divided(found), json.dumps(found), sep="\n")
+    elif options.verb == "everyday":
+        failed = measure_everyday(options)
     elif options.verb == "long":
         print(json.dumps(long_run((options.folder or machine.ROOT / "build/speed-up/long").absolute(), options.step_s)))
         return
@@ -139,6 +142,15 @@ def measure_recipes(options: argparse.Namespace) -> list[str]:
     table = recipes_table.Table((options.folder or machine.ROOT / "build/speed-up/recipes").absolute(), options.small)
     failed, found = table.measure(options.recipes), table.results()
     print(recipes(found), json.dumps(found), sep="\n")
+    return failed
+
+
+def measure_everyday(options: argparse.Namespace) -> list[str]:
+    """Measure and print the table of the everyday script. Return the names of the cells that have failed."""
+    folder = options.folder or machine.ROOT / f"build/speed-up/everyday{'-small' * options.small}"
+    table = everyday.Table(folder.absolute(), options.small)
+    failed, found = table.measure(), table.results()
+    print(early_stopping(found), json.dumps(found), sep="\n")
     return failed
 
 

@@ -223,3 +223,12 @@ def test_the_table_of_the_race_marks_a_stopped_run_and_leaves_a_missing_one_empt
         "| fast | 15 (2.00) | 40 |",
         "| slow | >80 |  |",
     ]
+
+
+def test_the_table_of_the_everyday_script_compares_the_means_of_the_seeds(figures: ModuleType) -> None:
+    alone = [{"loss": 0.4, "epochs": 12, "seconds": 200}, {"loss": 0.6, "epochs": 16, "seconds": 280}]
+    nodes = [{"loss": 0.5, "epochs": 13, "seconds": 90}, {"loss": 0.51, "epochs": 14, "seconds": 110}]
+    assert figures.PARTS["everyday"].table({"alone": alone, "nodes": nodes}).splitlines()[2:] == [
+        "| one | 0.400, 0.600 | 12, 16 | 200, 280 |  |",
+        "| 4 nodes | 0.500, 0.510 | 13, 14 | 90, 110 | +1.0 % (2.40) |",
+    ]
