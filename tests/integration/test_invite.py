@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from pathlib import Path
 
@@ -148,7 +149,11 @@ def test_a_terminal_shows_the_token_the_run_and_a_summary_and_the_log_keeps_its_
         "Training is finished",
     ):
         assert words in shown
-    assert shown.partition("got ")[0].count("\n") <= 5
+    beside_block, blocks = re.subn(
+        r".*--auto: the run trains this:.*\n(.*  \w+: +.*\n)+", "", shown.partition("got ")[0]
+    )
+    assert blocks == 1
+    assert beside_block.count("\n") <= 5
     assert " INFO " not in shown
     assert "[a]" not in shown
     assert " INFO a app: training is finished" in log
