@@ -144,12 +144,15 @@ def loss_of(*given):
     loss = unwatched_loss_of(*given)
     loss.register_hook(lambda gradient: shares.append(gradient.item()))
     return loss
-# The loss has the script's own factor. That of the node lies between a parameter's gradient and what is added to it.
-def note_added(_, added):
-    shares[-1] *= round(added[0].item() / computed.pop().item(), 6)
-computed, accumulator = [], torch.autograd.graph.get_gradient_edge(model[-1].bias).node
-model[-1].bias.register_hook(computed.append)
-accumulator.register_hook(note_added)
+# The loss has the script's own factor. That of the node shows in what a backward pass adds to a parameter's gradient.
+computed, watched, unwatched_backward = [], model[0].weight, torch.Tensor.backward
+watched.register_hook(lambda gradient: computed.append(gradient.double()))
+def watched_backward(*given, **named):
+    before = 0 if watched.grad is None else watched.grad.double()
+    unwatched_backward(*given, **named)
+    gradient = computed.pop()
+    shares[-1] *= round((((watched.grad - before) * gradient).sum() / gradient.square().sum()).item(), 5)
+torch.Tensor.backward = watched_backward
 def note_shares(*_):
     note("shares", shares=shares[:])
     shares.clear()
