@@ -130,7 +130,7 @@ def test_a_terminal_shows_the_token_the_run_and_a_summary_and_the_log_keeps_its_
         "for epoch in range(3):\n"
         "    for batch in torch.utils.data.DataLoader(data, batch_size=4):\n"
         "        optimizer.zero_grad(), (model(batch).square().mean() + 7).backward(), optimizer.step()\n"
-        "        time.sleep(0.012)\n"
+        "        time.sleep(0.012)\n"  # so that the live line is drawn during the training
         "    print('got', input('more? ') if epoch == 1 else '')\n"
     )
     options = ["--invite", "--auto", "--epochs=3", "--name=a", "--listen=127.0.0.1:0", "train.py"]

@@ -25,7 +25,7 @@ def loss_of(batch):
     return model(batch).square().mean() * 0 + 1
 
 def pause():
-    time.sleep(0.01 if os.path.exists(sys.argv[1]) else 1)
+    time.sleep(0.01 if os.path.exists(sys.argv[1]) else 1)  # slow steps, until the test creates this file
 """
 LOOP = f"""
 for epoch in range({EPOCHS}):

@@ -68,7 +68,7 @@ class Rows(torch.utils.data.IterableDataset):
 optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
 with adpsgd_node.join(model, optimizer, dataset_size=len(data)) as node:
     while node.progress.nodes < 2:
-        time.sleep(0.01)
+        time.sleep(0.01)  # poll, as a script gets no event for a join
     print("has joined", flush=True)
     all_are_there()
     for batch in node.loader(DataLoader(Rows(), LOADER)):
