@@ -128,6 +128,11 @@ class Gain:
         cost = INTERVAL_COST * spread if outer_momentum else COST_WITHOUT_MOMENTUM
         cost *= math.log(max(1.0, whole_steps / FREQUENT_STEPS))
         factor = min(speed_up, 1 + (speed_up - 1) / (1 + cost)) * nodes / machines
+        if divisor > 1:
+            # Models that drift apart have less similar gradients. If a low similarity excused that drift, a high gain
+            # would raise itself and lengthen the interval, and the models would drift further.
+            with_all_lost = nodes / (1 + (batches - 1) * similarity + (machines - batches) * lost)
+            factor = min(factor, max(SAFE_GAIN, with_all_lost))
         # A factor below n / m would not make up for the slower nodes, which dilute the steps of the fastest.
         factor = min(factor, max(ceiling, min(SAFE_GAIN, nodes / machines)))
         if divisor == 1 and factor > SAFE_GAIN:

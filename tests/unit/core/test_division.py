@@ -3,9 +3,9 @@
 import pytest
 
 from adpsgd_node.core.gain.division import Offer, SecondMoments, best_part, expected
-from adpsgd_node.core.gain.estimates import Estimates, warmed_up
-from adpsgd_node.core.gain.instability import SAFE_GAIN
-from adpsgd_node.core.gain.interval import Situation
+from adpsgd_node.core.gain.estimates import Estimates, Similarity, warmed_up
+from adpsgd_node.core.gain.instability import MAX_GAIN, SAFE_GAIN
+from adpsgd_node.core.gain.interval import Situation, best_interval
 from adpsgd_node.core.gain.participants import Participants
 from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.core.gain.signal import Mode
@@ -59,6 +59,23 @@ def test_noise_and_rare_exchanges_cost_extra_samples():
     cases = (1.0, 1), (0.8, 1), (0.4, 1), (0.4, 8)
     weights = [estimates(*case).gain(4, 4, divisor=4).weight for case in cases]
     assert 1 == weights[0] > weights[1] > weights[2] > weights[3]
+
+
+@pytest.mark.parametrize("of_gradients", [0.1, 0.03, 0.0])
+def test_gradients_that_seem_unrelated_raise_neither_gain_nor_interval_of_many_nodes(of_gradients):
+    found = estimates(0.4)
+    found.gradient_similarity, found.ceiling.warm = Similarity(of_gradients), MAX_GAIN
+    situation = Situation(nodes=32, machines=32, divisor=16, cost=0.01, steps=200)
+
+    assert found.gain(32, 32, divisor=16).factor == pytest.approx(13, abs=0.5)
+    assert best_interval(situation, found) == 1
+    assert best_part(Offer(whole=32, part=2), situation, found, 1.0) == 2
+
+
+def test_few_nodes_get_their_full_gain_from_such_gradients():
+    found = estimates(0.4, interval=3)
+    found.gradient_similarity = Similarity(0.0)
+    assert found.gain(4, 4, divisor=4).factor == 4
 
 
 def test_the_first_exchange_shows_what_the_link_allows_for_any_part():
