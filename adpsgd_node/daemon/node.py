@@ -267,12 +267,15 @@ class DaemonNode:
         totals, store = self.run_progress().totals(), self.run_store
         if (model_buffer := self.training.model_buffer) is not None:
             if self.run.state.adascale is not Mode.OFF:
-                self.session.gain_meter.controller.ruled_out = model_buffer.header.ruled_out
-                part = self.session.divider.follow(model_buffer.header, asyncio.get_running_loop().time())
-                gain = self.session.gain_meter.gain(recompute=True)
+                meter, header = self.session.gain_meter, model_buffer.header
+                now = asyncio.get_running_loop().time()
+                meter.controller.ruled_out = header.ruled_out
+                part = self.session.divider.follow(header, now)
+                gain = meter.gain(recompute=True)
                 self.training.note_gain(gain.factor)
-                outer_rule = publish(model_buffer.header, gain, self.run, totals, store.weighted_target)
-                model_buffer.header.part = part
+                header.gain_until = header.step + meter.controller.steps_with_gain(now)
+                outer_rule = publish(header, gain, self.run, totals, store.weighted_target)
+                header.part = part
                 self.session.gossip.set_outer_rule(outer_rule)
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))

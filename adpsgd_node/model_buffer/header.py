@@ -347,6 +347,8 @@ class Header(ctypes.Union):
     gives, and lowered toward the run's end. 0 means that the run uses no gain."""
     weight = _Field(_DAEMON + 176, REAL, float)
     """How much a sample counts toward the run's progress; 0 stands for 1."""
+    gain_until = _Field(_DAEMON + 416, WHOLE, int)
+    """The last step that may have a raised learning rate; 0 means no limit. Exchanges move this limit on."""
     part = _Field(_DAEMON + 384, WHOLE, int)
     """The micro-batches that the script's steps should have; 0 stands for all."""
     divides = _Field(_DAEMON + 392, WHOLE, int)
@@ -472,9 +474,17 @@ class Header(ctypes.Union):
         return command == _STOP or 0 < target <= samples
 
     @property
+    def step_factor(self) -> float:
+        """The `rate_factor` of the step under way. A model that is not averaged would be ruined by a raised rate."""
+        return min(1.0, self.rate_factor) if 0 < self.gain_until <= self.step else self.rate_factor
+
+    @property
     def sample_weight(self) -> float:
         """How much a sample of this node counts toward the run's progress."""
-        return (self.weight or 1.0) * (self.own_weight or 1.0)
+        weight = (self.weight or 1.0) * (self.own_weight or 1.0)
+        if 0 < self.gain_until <= self.step and self.weighs_samples:  # the step has learned as much less
+            return weight / max(1.0, self.rate_factor)
+        return weight
 
     @property
     def shown_loss(self) -> float:

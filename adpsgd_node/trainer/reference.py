@@ -63,7 +63,7 @@ class OwnBatch:
 
     def rate_factor(self, optimizer: Optimizer) -> float:
         """Return the run's factor on the learning rate, lowered if this node's batch is smaller than the reference."""
-        gain = self._view.rate_factor or 1.0
+        gain = self._view.step_factor or 1.0
         if self._steps.has_divided or self.divided.applies:
             gain *= self.divided.factor(optimizer)
         return gain if self._factors is None else gain * self._factors[is_adaptive(optimizer)].rate

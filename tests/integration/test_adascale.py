@@ -25,7 +25,7 @@ torch.manual_seed(0)
 data, model = TensorDataset(torch.randn({SIZE}, 256), torch.randn({SIZE}, 4)), torch.nn.Linear(256, 4)
 optimizer, loader = torch.optim.SGD(model.parameters(), lr=1e-4), DataLoader(data, {BATCH}, shuffle=True)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / ({EPOCHS} * len(loader) + 100))
-notes = open("steps.jsonl", "a", buffering=1)
+notes, factors = open("steps.jsonl", "a", buffering=1), open("factors.txt", "a", buffering=1)
 print("ready", flush=True)
 while not os.path.exists(sys.argv[1]):
     time.sleep(0.02)
@@ -33,7 +33,9 @@ for epoch in range({EPOCHS}):
     for inputs, targets in loader:
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        before, plain = model.bias.detach().clone(), scheduler.get_last_lr()[0] * model.bias.grad.norm()
         optimizer.step()
+        factors.write(str(((model.bias - before).norm() / plain).item()) + "\\n")
         scheduler.step()
         notes.write(json.dumps([epoch, scheduler.last_epoch]) + "\\n")
 """
@@ -81,6 +83,23 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
     for node in group:
         epoch, scheduled = json.loads((node.folder / "steps.jsonl").read_text().splitlines()[-1])
         assert (epoch, scheduled) == (EPOCHS - 1, pytest.approx(EPOCHS * SIZE / BATCH, rel=0.05))
+
+
+async def test_a_script_whose_daemon_is_frozen_returns_to_its_own_learning_rate(nodes: Nodes) -> None:
+    frozen, _ = group = await start_two(nodes)
+
+    def factors() -> list[float]:
+        """Return each step's length, divided by the one at the script's rate. That includes deltas of exchanges."""
+        return [float(line) for line in (frozen.folder / "factors.txt").read_text().split("\n")[:-1]]
+
+    await frozen.wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
+    frozen.signal(signal.SIGSTOP)
+    first = len(factors())
+    await frozen.until(lambda: factors()[first:][-5:] == pytest.approx([1] * 5, abs=0.01), "the script's own rate")
+    frozen.signal(signal.SIGCONT)
+    assert max(factors()[first + 1 : first + 4]) > 1.2, "a short stall does not cost the gain"
+    finish = await finish_of(nodes, group)
+    assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
 
 
 @pytest.mark.slow

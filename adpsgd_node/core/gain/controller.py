@@ -156,6 +156,14 @@ class Controller:
         self.estimates.arrival.follow(gain, self._step, self.estimates.interval.steps)
         return self.estimates.arrival.counted(gain)
 
+    def steps_with_gain(self, now: float) -> int:
+        """Return how many further steps may have the gain, unless this node averages again before.
+
+        The script must know that, as a daemon that stalls can neither average nor lower the gain.
+        """
+        steps_per_s = self._participants.own_steps_per_s(now)
+        return self._activity.steps_left(self._step, self.estimates.interval.steps, steps_per_s)
+
     def interval(self) -> float:
         """Return the steps that should lie between two exchanges of the same parameters."""
         period = CHOOSE_EVERY_STEPS * (1 if self.estimates.backs_off else math.ceil(self._interval / 2))

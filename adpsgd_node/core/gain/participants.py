@@ -33,6 +33,11 @@ class Activity:
         self.count += chunks != self._chunks or pauses
         self._chunks, self._step = chunks, step
 
+    def steps_left(self, step: int, interval_steps: float, steps_per_s: float) -> int:
+        """Return for how many further steps the node takes part in the averaging if it averages nothing more."""
+        last = self._averaged_step + LATELY_INTERVALS * interval_steps + LATELY_S * steps_per_s
+        return math.ceil(max(0.0, last - step))
+
 
 class MeanSpeed:
     """One node's estimate of a speed relative to the fastest node's: the mean speed m / n, or its own, 1 / t.
@@ -110,9 +115,13 @@ class Participants:
             return 1, self._machines(self._batches, now)
         return len(nodes), self._machines(nodes, now)
 
+    def own_steps_per_s(self, now: float) -> float:
+        """Return this node's steps in a second; 0 if that is not known."""
+        return self._steps.of(self._own, now) or 0.0
+
     def own_speed(self, now: float) -> float:
         """Return 1 / t: this node's steps for each step of the fastest node, at most 1; 1 if that is not known."""
-        own = self._steps.of(self._own, now)
+        own = self.own_steps_per_s(now)
         fastest = max(filter(None, (self._speed(node, now) for node in self._batches)), default=0.0)
         return own / fastest if own and own < fastest else 1.0
 

@@ -165,7 +165,7 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     extra = int((1 - header.sample_weight) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
-    record.view(np.float64)[_RATE_FACTOR] = header.rate_factor
+    record.view(np.float64)[_RATE_FACTOR] = header.step_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
     record.view(np.float64)[_LOSS] = header.loss
     record.view(np.float64)[_REFERENCE] = header.reference_words

@@ -51,6 +51,14 @@ def test_a_few_exchanges_give_the_similarity_and_a_short_warm_up_gives_its_gain(
     assert trained(25).gain().factor == pytest.approx(BY_GRADIENTS, abs=0.03)
 
 
+@pytest.mark.parametrize("interval", [1, 10])
+def test_the_gain_holds_for_four_intervals_and_two_seconds_after_an_exchange(interval):
+    controller = trained(interval=interval)  # its steps take a second each
+    assert controller.steps_with_gain(200) == 0, "it has averaged nothing"
+    controller.activity(chunks=1)
+    assert controller.steps_with_gain(200) == 4 * interval + 2
+
+
 def test_the_similarity_that_released_peers_read_is_that_of_the_changes():
     assert trained().signal(b"", None, 1.0).similarity == pytest.approx(OF_CHANGES, abs=0.01)
 

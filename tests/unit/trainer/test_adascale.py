@@ -55,6 +55,19 @@ def test_rate_and_weight_decay_grow_during_the_step_only(script: Weighted) -> No
     assert script.optimizer.param_groups[0]["lr"] == 0.1
 
 
+@pytest.mark.parametrize(("weighs_samples", "extra"), [(1, BATCH * (2 * 0.25 + 2 * 0.5)), (0, BATCH * 4 * 0.25)])
+def test_steps_beyond_the_daemons_limit_have_the_scripts_rate(script: Weighted, weighs_samples: int, extra: float):
+    batches, factors = iter(script.start(others=1)), []
+    script.header.gain_until, script.header.weighs_samples = 2, weighs_samples
+    for _ in range(4):
+        before = script.model.weight.item()
+        script.backward(next(batches))
+        script.step()
+        factors.append((before - script.model.weight.item()) / (0.1 * (1 + 0.01 * before)))
+    assert factors == pytest.approx([1.5, 1.5, 1, 1], rel=1e-4)
+    assert script.header.extra_samples == extra
+
+
 def test_epochs_and_schedule_follow_the_weighted_samples(script: Weighted) -> None:
     loader, steps = script.start(others=1), EPOCHS * SIZE // BATCH
     scheduler = torch.optim.lr_scheduler.LambdaLR(script.optimizer, lambda step: max(0.0, 1 - step / steps))

@@ -134,6 +134,15 @@ def test_rank_0_warns_while_it_waits_for_ranks_that_do_not_join(monkeypatch: pyt
             link.accept(server, lambda: None, 0.1, missing=2)
 
 
+@pytest.mark.parametrize(("published", "step", "applied"), [(4, 6, 4), (4, 7, 1), (0.5, 7, 0.5), (0, 7, 0)])
+def test_all_ranks_lose_a_raised_rate_in_the_same_step(published: float, step: int, applied: float) -> None:
+    header, view, record = new_header(), new_view(), np.zeros(RECORD_FIELDS, np.uint64)
+    header.rate_factor, header.gain_until, header.step = published, 7, step
+    write_record(record, header, 10)
+    read_record(record, view)
+    assert view.step_factor == header.step_factor == applied
+
+
 def test_a_view_is_that_of_the_daemon_with_the_step_under_way() -> None:
     header, view, record = new_header(), new_view(), np.zeros(RECORD_FIELDS, np.uint64)
     header.global_steps, header.global_samples, header.target_samples = 70, 700, 710
