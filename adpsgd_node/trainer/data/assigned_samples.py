@@ -18,7 +18,9 @@ from collections.abc import Callable, Iterable, Sequence
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges, Span
 from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supply
 
-POLL_S = 0.001
+POLL_S, LONGEST_POLL_S, POLL_PART = 0.001, 0.02, 0.1
+"""The pause between two polls is this part of the wait so far, within these limits. Polls in each millisecond would
+take processor time from the daemon that the script waits for."""
 JOINING_S = 5.0
 """Longest wait for a script's first positions. Until they come, the script cannot know which samples the run has
 trained, or which samples other nodes hold."""
@@ -118,12 +120,11 @@ class AssignedSamples(Positions):
         self._assigned.want(size, batch, group)
         self._wake()
         if batch and not self._joined:
-            self._joined, until = True, time.monotonic() + JOINING_S
+            self._joined, began = True, time.monotonic()
             while self.supply in (Supply.OPEN, Supply.FLOWING) and self._assigned.range(0) is None:
-                if self._ended() or time.monotonic() > until:
+                if self._ended() or time.monotonic() - began > JOINING_S:
                     break
-                self._check()
-                time.sleep(POLL_S)  # shared memory wakes nobody
+                self._pause(began)
 
     def first(self) -> int | None:
         if not self._spans:
@@ -163,8 +164,7 @@ class AssignedSamples(Positions):
             nearly_over = now - began > HANDOVER_S and min(left, self._assigned.untrained or left) <= 2 * held
             if held and (nearly_over or now - moved > STANDSTILL_S):
                 return False
-            self._check()
-            time.sleep(POLL_S)  # shared memory wakes nobody
+            self._pause(began)
         return True
 
     def take(self, most: int) -> range:
@@ -214,6 +214,12 @@ class AssignedSamples(Positions):
             self._spans.clear()
             self._next_early = range(0)
             self._wake()
+
+    def _pause(self, began: float) -> None:
+        """Sleep until the next poll of a wait that has begun at this time. Raises if the daemon is gone."""
+        self._check()
+        pause_s = POLL_PART * (time.monotonic() - began)
+        time.sleep(max(POLL_S, min(LONGEST_POLL_S, pause_s)))  # shared memory wakes nobody
 
     def _read_table(self) -> None:
         """Queue the positions that the daemon has assigned since the last call.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -92,6 +94,15 @@ def test_the_last_batches_are_kept_while_a_node_that_may_be_dead_has_much_left(m
     samples = AssignedSamples(assigned, check=check, left_for_each=lambda: 54.0)
     draw_all(samples)
     assert samples.await_others()
+
+
+def test_a_long_wait_polls_rarely_and_a_short_one_ends_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scripts that poll all the time would take the processors from the daemons that they wait for."""
+    pauses: list[float] = []
+    monkeypatch.setattr(assigned_samples, "time", SimpleNamespace(sleep=pauses.append, monotonic=lambda: sum(pauses)))
+    assert not AssignedSamples(table(then=Supply.FLOWING), ended=lambda: sum(pauses) > 10).await_others()
+    assert len(pauses) < 600
+    assert (max(pauses[:10]), max(pauses)) == (0.001, 0.02)
 
 
 def with_reserve() -> tuple[AssignedTable, AssignedSamples]:
