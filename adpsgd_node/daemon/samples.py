@@ -67,6 +67,8 @@ GOSSIP_S = 1.0
 SEARCH_S = 0.2
 """Mean time between two rounds of gossip while the script waits for samples, and no assigner is known."""
 CALL_TIMEOUT_S = 2.0
+ASK_TIMEOUT_S = 8.0
+"""Takes its place for an ask. All nodes may ask the same one at once, which then needs a while to answer the last."""
 FOUND_AFTER_S = 5.0
 """If no node assigns samples for this long, the first by name of the nodes that want samples becomes the assigner."""
 AHEAD_BATCHES = 4
@@ -145,6 +147,8 @@ class SampleSharing:
         """Nodes that are known to share samples, because a reservation of theirs has arrived."""
         self._for_callers: dict[NodeId, Ask] = {}
         """Asks for outbound-only peers, which cannot be called. Each is sent in the replies to that peer's calls."""
+        self._asked: set[NodeId] = set()
+        """The peers to which the call with an ask is under way."""
         self._pending: deque[Span] = deque()
         """Ranges of positions in the trainer's table that it has neither trained nor released, in the table's order."""
         self._appended = self._counted = self._released = 0
@@ -496,17 +500,25 @@ class SampleSharing:
                 self._for_callers[to] = effect.ask
             return
         match effect:
-            case SendAsk(_, ask):
-                self._tasks.start(f"ask {to.name} for samples", self._call(address, self._news(ask=ask)))
+            # Repeats beside a running call would queue up at a busy peer, until each of its answers comes too late.
+            case SendAsk(_, ask) if to not in self._asked:
+                self._asked.add(to)
+                self._tasks.start(f"ask {to.name} for samples", self._ask(to, address, self._news(ask=ask)))
             case SendAnswer(_, answer):
                 self._tasks.start(f"give {to.name} samples", self._call(address, self._news(answer=answer)))
             case SendGossip(_, gossip):
                 self._tasks.start(f"hand samples over to {to.name}", self._call(address, self._news(gossip=gossip)))
 
-    async def _call(self, address: Address, message: bytes) -> None:
+    async def _ask(self, peer: NodeId, address: Address, message: bytes) -> None:
+        try:
+            await self._call(address, message, ASK_TIMEOUT_S)
+        finally:
+            self._asked.remove(peer)
+
+    async def _call(self, address: Address, message: bytes, timeout_s: float = CALL_TIMEOUT_S) -> None:
         """Send a message, and process the answer."""
         try:
-            data = await self._transport.call(address, Method.SHARE, message, timeout_s=CALL_TIMEOUT_S)
+            data = await self._transport.call(address, Method.SHARE, message, timeout_s=timeout_s)
             news = decode_sample_news(data)
         except UnknownCallError:
             name = next((peer.name for peer in self._membership.peers() if peer.address == address), address)

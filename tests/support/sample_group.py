@@ -60,7 +60,7 @@ class SampleGroup:
         """Start a node whose steps take `step_s`. options: of `SamplingNode`."""
         node = self.nodes[name] = SamplingNode(self, name, step_s, founder=not self.nodes, **options)
         if node.sharing is not None:
-            await node.transport.serve({Method.SHARE: node.sharing.answer}, {})
+            await node.transport.serve({Method.SHARE: node.answer}, {})
         else:
             await node.transport.serve({}, {})
         node.run()
@@ -85,8 +85,14 @@ class SamplingNode:
         founder: bool,
         outbound_only: bool = False,
         earlier_release: bool = False,
+        answer_s: float = 0.0,
     ) -> None:
-        """outbound_only: other nodes cannot call it. earlier_release: it does not know the call."""
+        """Create the node.
+
+        outbound_only: other nodes cannot call it. earlier_release: it does not know the call.
+        answer_s: how long each call occupies its daemon, whether the caller still waits or not.
+        """
+        self._answer_s, self._answering = answer_s, asyncio.Lock()
         address = Address(f"{name}:1")
         self.member = Member(NodeId(name, 1), address, 0, MemberState.ALIVE, Phase.TRAINING, outbound_only)
         self.step_s = step_s
@@ -121,6 +127,13 @@ class SamplingNode:
     @property
     def trained(self) -> list[int]:
         return [position % self._group.size for position in self.positions]
+
+    async def answer(self, data: bytes) -> bytes:
+        assert self.sharing is not None
+        if self._answer_s:
+            async with self._answering:
+                await asyncio.sleep(self._answer_s)
+        return await self.sharing.answer(data)
 
     def rest(self) -> None:
         """Train no more after this step, as in a pass without steps."""

@@ -49,6 +49,19 @@ async def test_the_network_may_lose_calls_and_answers(passes: int) -> None:
     assert max(group.trained.values()) <= passes + 1
 
 
+@in_virtual_time
+async def test_repeated_asks_do_not_swamp_a_busy_node_that_holds_all_samples() -> None:
+    group = SampleGroup(10 * SIZE)
+    await group.add("busy", 1.0, answer_s=1.0)
+    others = [await group.add(f"n{number}", 1.0) for number in range(7)]
+    await asyncio.sleep(20.0)
+    starved = [node.member.name for node in others if not node.positions]
+    for node in group.nodes.values():
+        node.training_task.cancel()
+    await group.end()
+    assert not starved
+
+
 @pytest.mark.parametrize("founds", [False, True])
 @in_virtual_time
 async def test_a_node_that_nobody_can_call_takes_part(founds: bool) -> None:
