@@ -112,6 +112,11 @@ class Machine:
     def text(self) -> str:
         return (self.folder / "output").read_text()
 
+    def saved_samples(self) -> int:
+        """Return the run's samples in this machine's newest checkpoint; 0 if it has none."""
+        manifests = self.folder.glob("runs/*/*/checkpoints/[0-9][0-9][0-9][0-9][0-9][0-9]/manifest.json")
+        return max((json.loads(path.read_text())["run_samples"] for path in manifests), default=0)
+
 
 def until(holds: Callable[[], object], *machines: Machine) -> None:
     patience = Patience(LIMIT_S)
@@ -162,6 +167,9 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
         for process in running:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+        # The newest checkpoint is the requested one, unless the second machine has written a regular one after it.
+        most = max(first.saved_samples(), second.saved_samples())
+        with_newest = [machine for machine in (first, second) if machine.saved_samples() == most]
 
         running = [second.start(joining)]  # the other order
         until(lambda: "not in the run yet" in second.text(), second)
@@ -176,7 +184,7 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
             assert process.wait(on_clock(LIMIT_S)) == 0, machine.text()
     models = [read_metadata(next(one.folder.glob("runs/*/*/model.safetensors"))) for one in (first, second)]
     assert models[0]["samples"] == models[1]["samples"]
-    assert "resuming from a checkpoint" in first.text()
+    assert any("resuming from a checkpoint" in machine.text() for machine in with_newest)
     for words in ("is now dead", "takes longer than necessary"):
         assert words not in first.text() + second.text()
 
