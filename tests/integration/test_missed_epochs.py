@@ -20,7 +20,7 @@ for epoch in range(9):
         model(batch).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(0.02 if epoch < 4 or os.path.exists(sys.argv[1]) else 1)
+        time.sleep(0.02 if epoch < 4 or os.path.exists(sys.argv[1]) else 1)  # slow until the test opens the gate
     print("has ended epoch", epoch, flush=True)
     loss = abs(epoch - 1) + model(torch.ones(1)).item() * 1e-6
     {keeps}

@@ -169,6 +169,7 @@ def test_the_two_commands_train_and_resume_after_a_kill(nodes: Nodes, hosts: Nam
             process.wait()
         # The newest checkpoint is the requested one, unless the second machine has written a regular one after it.
         most = max(first.saved_samples(), second.saved_samples())
+        assert most > 0
         with_newest = [machine for machine in (first, second) if machine.saved_samples() == most]
 
         running = [second.start(joining)]  # the other order
