@@ -474,15 +474,20 @@ class Header(ctypes.Union):
         return command == _STOP or 0 < target <= samples
 
     @property
+    def exchange_is_overdue(self) -> bool:
+        """Whether the step under way lies beyond `gain_until`."""
+        return 0 < self.gain_until <= self.step
+
+    @property
     def step_factor(self) -> float:
         """The `rate_factor` of the step under way. A model that is not averaged would be ruined by a raised rate."""
-        return min(1.0, self.rate_factor) if 0 < self.gain_until <= self.step else self.rate_factor
+        return min(1.0, self.rate_factor) if self.exchange_is_overdue else self.rate_factor
 
     @property
     def sample_weight(self) -> float:
         """How much a sample of this node counts toward the run's progress."""
         weight = (self.weight or 1.0) * (self.own_weight or 1.0)
-        if 0 < self.gain_until <= self.step and self.weighs_samples:  # the step has learned as much less
+        if self.exchange_is_overdue and self.weighs_samples:  # the step has learned as much less
             return weight / max(1.0, self.rate_factor)
         return weight
 

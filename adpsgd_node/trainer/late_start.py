@@ -58,7 +58,8 @@ class MakeUp:
         self._need = min(self._need, 2 - view.rate_factor)
         more = self._need * min(most, self._missed / MAKE_UP_PART / (view.weighted_target or math.inf))
         self.is_over = more < least or self._made_up >= self._missed
-        factor = 1.0 if self.is_over else 1 + more
+        # A daemon that stalls publishes no progress, so the raised rate would last as long as the stall.
+        factor = 1.0 if self.is_over or view.exchange_is_overdue else 1 + more
         self._part = part * factor
         return factor
 

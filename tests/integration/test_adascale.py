@@ -10,12 +10,18 @@ import signal
 import pytest
 
 from adpsgd_cli.demo.verdict import widest_distance
+from adpsgd_node.core.tensor import Segment, TensorSpec
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
 from support.released import LOAD_LIMIT_S, released_program
 
 SIZE, BATCH, EPOCHS = 1600, 8, 3
+CHUNK_BYTES = 1 << 20
+TENSORS = (
+    TensorSpec("weight", (4, 256), "float32", Segment.PARAMETERS),
+    TensorSpec("bias", (4,), "float32", Segment.PARAMETERS),
+)
 SCRIPT = f"""
 import json, os, sys, time, torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -86,13 +92,19 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
 
 
 async def test_a_script_whose_daemon_is_frozen_returns_to_its_own_learning_rate(nodes: Nodes) -> None:
-    frozen, _ = group = await start_two(nodes)
+    group = await start_two(nodes, f"--chunk-bytes={CHUNK_BYTES}")
+    for node in group:
+        await node.training()
+    # The node that has copied the model raises its rate once more, to make up for its first steps.
+    frozen = next(node for node in group if "has copied the run's model" in node.text())
+    header = frozen.hold_model_buffer(TENSORS, CHUNK_BYTES).header
 
     def factors() -> list[float]:
         """Return each step's length, divided by the one at the script's rate. That includes deltas of exchanges."""
         return [float(line) for line in (frozen.folder / "factors.txt").read_text().split("\n")[:-1]]
 
-    await frozen.wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
+    # A gain does not prove a raised rate, as outer momentum and stale steps lower the rate on a busy machine.
+    await frozen.until(lambda: header.rate_factor > 1.3 and header.gain_until > header.step + 10, "a raised rate")
     frozen.signal(signal.SIGSTOP)
     first = len(factors())
     await frozen.until(lambda: factors()[first:][-5:] == pytest.approx([1] * 5, abs=0.01), "the script's own rate")

@@ -59,6 +59,7 @@ _FIELDS = (
     "divides",
     "unearned",
     "ended_by_votes",
+    "gain_until",
 )
 """The fields of the header with which a record begins."""
 _RATE_FACTOR, _COMMAND, _INDEX, _COUNT = range(len(_FIELDS), len(_FIELDS) + 4)
@@ -165,6 +166,8 @@ def write_record(record: npt.NDArray[np.uint64], header: Header, samples: int) -
     extra = int((1 - header.sample_weight) * samples)
     for name, more in (("extra_samples", extra), ("weighted_samples", samples - extra)):
         record[_FIELDS.index(name)] += np.uint64(more)
+    if not header.exchange_is_overdue:  # the record's step is one ahead, and would reach the limit too early
+        record[_FIELDS.index("gain_until")] = 0
     record.view(np.float64)[_RATE_FACTOR] = header.step_factor
     record.view(np.float64)[_PLATEAU] = header.plateau_words
     record.view(np.float64)[_LOSS] = header.loss

@@ -141,6 +141,7 @@ def test_all_ranks_lose_a_raised_rate_in_the_same_step(published: float, step: i
     write_record(record, header, 10)
     read_record(record, view)
     assert view.step_factor == header.step_factor == applied
+    assert view.exchange_is_overdue == header.exchange_is_overdue == (step == 7)
 
 
 def test_a_view_is_that_of_the_daemon_with_the_step_under_way() -> None:

@@ -210,3 +210,16 @@ def test_a_node_makes_up_for_its_no_op_steps_only_in_a_short_run_without_gain(le
         added += make_up.factor(1.0) - 1
     assert added == pytest.approx(made_up, abs=0.1)
     assert make_up.is_over
+
+
+def test_a_node_makes_up_for_nothing_while_its_exchanges_are_overdue():
+    view = new_view()
+    view.weighted_samples, view.weighted_target, view.rate_factor, view.gain_until = 2, 150, 1.0, 10
+    make_up = MakeUp(view)
+    view.weighted_samples, view.step = 6, 9
+    assert (raised := make_up.factor(1.0)) > 1.05
+    view.step = 10  # a daemon that stalls publishes no progress, which would end the raised rate
+    assert make_up.factor(1.0) == 1
+    assert not make_up.is_over
+    view.gain_until = 20
+    assert make_up.factor(1.0) == raised
