@@ -272,7 +272,8 @@ gpu-wheels: $(STAMP)
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check -c constraints.txt --only-binary=:all: --no-deps \
 	  -d build/wheels aiohttp aiohappyeyeballs aiosignal attrs frozenlist multidict propcache yarl idna dnspython grpcio \
 	  typing-extensions ml-dtypes numpy prometheus-client protobuf rich markdown-it-py mdurl pygments safetensors typer \
-	  click shellingham annotated-doc annotated-types pydantic pydantic-core typing-inspection cryptography cffi pycparser
+	  click shellingham annotated-doc annotated-types pydantic pydantic-core typing-inspection cryptography cffi pycparser \
+	  nvidia-ml-py psutil
 
 # Write the generated parts of the documents, settings and Python interface, and check the links of all documents.
 docs: $(STAMP)

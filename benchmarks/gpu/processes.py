@@ -23,6 +23,8 @@ NEEDED = {
     "ml_dtypes": "ml-dtypes",
     "numpy": "numpy",
     "prometheus_client": "prometheus-client",
+    "psutil": "psutil",
+    "pynvml": "nvidia-ml-py",
     "rich": "rich",
     "safetensors": "safetensors",
     "torch": "torch",
