@@ -41,7 +41,7 @@ from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.tasks import char_lm, digits
 from adpsgd_node.trainer.device.shared import SharedReplica
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.memory_net.network import MemoryNetwork
 
 REPLICAS = 8

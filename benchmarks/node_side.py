@@ -33,7 +33,7 @@ from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 __all__ = ["work_node"]
 

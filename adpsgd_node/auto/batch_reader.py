@@ -86,9 +86,9 @@ class Readers:
         """
         if not (names := auto_options().batches):
             return
-        from adpsgd_node.trainer.data.seeds import seed_of
         from adpsgd_node.trainer.node import loop_of
         from adpsgd_node.trainer.randomness import random_states, seeded
+        from adpsgd_node.trainer.seeds import seed_of
 
         loop = loop_of(node)
         if has_loader:

@@ -23,10 +23,10 @@ from adpsgd_node.source.outer_loops import Calls, present_calls
 from adpsgd_node.trainer.checkpoint.optimizer_state import note_loaded
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
-from adpsgd_node.trainer.model.inventory import plain_model
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded_errors
 from adpsgd_node.trainer.search import instances_of, name_of
+from adpsgd_node.trainer.tensors.inventory import plain_model
 
 _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The modules that this file has created to combine others. A second search must not take one for a script's model."""

@@ -18,11 +18,11 @@ from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.source.frames import frames, running_frames
 from adpsgd_node.source.loops import loops_around_pass
 from adpsgd_node.source.syntax import is_at_header
-from adpsgd_node.trainer.data.loader import Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_of
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
+from adpsgd_node.trainer.loader import Batches, index_sampler, indexed_by
 from adpsgd_node.trainer.ranks.rank import this_rank
 
 

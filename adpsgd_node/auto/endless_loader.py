@@ -16,8 +16,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.trainer.data.loader import AssignedBatches
 from adpsgd_node.trainer.data.sampler_epochs import CutSampler, exceeds, is_of_torch, length_of
+from adpsgd_node.trainer.loader import AssignedBatches
 
 _FEED = "_adpsgd_feed"
 """Attribute in which a loader keeps its `EpochFeed`, or None if it needs none. It is missing until that is known."""

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.tensors.sharded import local_part
 
 CHANGES = 3
 """Number of parameter changes that count as training. A script may make one or two to initialize or prune its model."""

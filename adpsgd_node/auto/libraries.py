@@ -62,7 +62,7 @@ def _patch_torchdata(torchdata: ModuleType, _run: str) -> None:
     pass ignores the position from `load_state_dict`, or else the loader would skip batches that no node has trained.
     """
     from adpsgd_node.auto.plain_loop import WATCH
-    from adpsgd_node.trainer.data.loader import forget_position, index_sampler, indexed_by
+    from adpsgd_node.trainer.loader import forget_position, index_sampler, indexed_by
 
     kind = torchdata.StatefulDataLoader
     own_iter, own_state_dict = kind.__iter__, kind.state_dict

@@ -24,8 +24,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from adpsgd_node.auto.endless_loader import feed_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.data.loader import index_sampler
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
+from adpsgd_node.trainer.loader import index_sampler
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES
 from adpsgd_node.trainer.search import instances_of
 

@@ -67,13 +67,13 @@ from adpsgd_node.settings.auto_options import NO_COUNTER
 from adpsgd_node.source import syntax
 from adpsgd_node.source.outer_loops import Calls, Repetition, present_calls, repetition_of_call, set_aside
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.data.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
+from adpsgd_node.trainer.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import (
     Node,
@@ -86,7 +86,7 @@ from adpsgd_node.trainer.node import (
     when_agreed,
 )
 from adpsgd_node.trainer.rate.foreign import CALLING
-from adpsgd_node.trainer.reference import stream_batch
+from adpsgd_node.trainer.rate.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
 from adpsgd_node.trainer.reporting.warning import log_decision, warn
 from adpsgd_node.trainer.weighted_backward import backward_with

@@ -24,9 +24,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.data.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
+from adpsgd_node.trainer.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import Node, loop_of
 from adpsgd_node.trainer.progress import Progress

@@ -37,10 +37,10 @@ from adpsgd_node.integrations.lightning_validation import RunValidation
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.data.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
+from adpsgd_node.trainer.loader import assign_loader, plain_loader
 from adpsgd_node.trainer.node import Node, finish_for, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 

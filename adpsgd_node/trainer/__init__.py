@@ -13,9 +13,9 @@ is the path from `optimizer.step()` to a changed weight:
 4. The post-hook calls `Step.complete`, which publishes the new weights (`Replica.after_step`), counts the step in
    the model buffer's header, and wakes the daemon, which may then start an exchange.
 
-`data/` gives the script's loader this node's part of each epoch, and `reporting/` warns of loops that the run cannot
-follow. `model/` decides which tensors are averaged, compared and saved, `checkpoint/` saves and restores the state of
-the optimizers, and `ranks/` lets several processes train as one node.
+`loader.py` and `data/` give the script's loader this node's part of each epoch, and `step_check.py` warns of loops that
+the run cannot follow. `tensors/` and `model/` decide which tensors are averaged, compared and saved, `checkpoint/`
+saves and restores the state of the optimizers, and `ranks/` lets several processes train as one node.
 """
 
 # Import torch first: --auto patches torch as soon as it is imported, and needs fully loaded modules of this package.

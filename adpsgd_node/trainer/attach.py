@@ -26,12 +26,12 @@ from adpsgd_node.system.given_seeds import unseeded
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
-from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
 from adpsgd_node.trainer.reporting.imported_code import imported_code
 from adpsgd_node.trainer.reporting.shared_folder import watch_folder
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import Inventory
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.wire.code import encode_imported
 from adpsgd_node.wire.trainer import Attach, Attached

@@ -63,15 +63,15 @@ from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.guard import ModelGuard
-from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
 from adpsgd_node.trainer.node import Node, loop_of
-from adpsgd_node.trainer.ranks.follow import follow
-from adpsgd_node.trainer.ranks.lead import Lead, LeadingNode, pass_on
+from adpsgd_node.trainer.rank_roles.follow import follow
+from adpsgd_node.trainer.rank_roles.lead import Lead, LeadingNode, pass_on
 from adpsgd_node.trainer.ranks.link import open_meeting
 from adpsgd_node.trainer.ranks.rank import Rank, this_rank
 from adpsgd_node.trainer.ranks.sharded_state import FrozenRows
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import Inventory, take_inventory
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.wire.trainer import Go, Ready
 

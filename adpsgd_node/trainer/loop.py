@@ -39,25 +39,25 @@ from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
 from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.rest_order import RestOrder
-from adpsgd_node.trainer.data.seeds import Agree, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
-from adpsgd_node.trainer.drivers.driver import LoopDriver
-from adpsgd_node.trainer.drivers.script_place import ScriptPlace
 from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.loop_driver import LoopDriver
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
 from adpsgd_node.trainer.rate.plateau import Channel
 from adpsgd_node.trainer.rate.rates import Rates
-from adpsgd_node.trainer.reference import OwnBatch
+from adpsgd_node.trainer.rate.reference import OwnBatch
 from adpsgd_node.trainer.reporting.script_log import mark_ended
-from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.reporting.unshared_time import UnsharedTime
 from adpsgd_node.trainer.reporting.warning import inform, log_decision, warn
+from adpsgd_node.trainer.script_place import ScriptPlace
+from adpsgd_node.trainer.seeds import Agree, seed_of
+from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01

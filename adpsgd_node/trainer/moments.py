@@ -23,9 +23,9 @@ from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.model.frozen_saver import entries_of
-from adpsgd_node.trainer.rate import moments_size
 
 MOMENT, STEP = "exp_avg_sq", "step"
 MAX_STEP = 2.0**31

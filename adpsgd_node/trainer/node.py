@@ -43,8 +43,6 @@ from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSa
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
 from adpsgd_node.trainer.data.drawing import Source
-from adpsgd_node.trainer.data.loader import NodeSampler, assign_loader
-from adpsgd_node.trainer.data.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.device.replica import Replica
@@ -53,13 +51,13 @@ from adpsgd_node.trainer.drivers.numbered_steps import NumberedSteps
 from adpsgd_node.trainer.emulation import Emulation, device_waiter
 from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
 from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.late_start import LateStart
+from adpsgd_node.trainer.loader import NodeSampler, assign_loader
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
-from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.moments import MomentsSaver
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, RunReader, read_progress, result_of
@@ -67,14 +65,16 @@ from adpsgd_node.trainer.ranks.group import Group, new_view
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.gradient_sampler import GradientSampler
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel
+from adpsgd_node.trainer.rate.reference import stream_batch
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_adaptive, is_known
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
-from adpsgd_node.trainer.reference import stream_batch
-from adpsgd_node.trainer.reporting.late_log import LateLog
 from adpsgd_node.trainer.reporting.script_log import NoticedPauses, ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.step import AVERAGING, Step
+from adpsgd_node.trainer.tensors.sharded import reshard
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.weight_loads import LoadWatch
 from adpsgd_node.wire.trainer import Agreed, DataRead, EndRun, EpochsHad, FinalConsensus, Saved
 
 Loader = TypeVar("Loader")

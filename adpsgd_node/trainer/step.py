@@ -30,16 +30,16 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.emulation import Emulation
 from adpsgd_node.trainer.exit_handlers import ExitHandlers
+from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.loads import LoadWatch
 from adpsgd_node.trainer.moments import MomentsSaver
 from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.rate.gradient_sampler import GradientSampler
-from adpsgd_node.trainer.reporting.late_log import LateLog
 from adpsgd_node.trainer.training import Training
+from adpsgd_node.trainer.weight_loads import LoadWatch
 
 AVERAGING = ("ad-psgd", "d-psgd")
 """Algorithms that average parameters, so that one node's step changes the mean of n nodes by 1/n of the step."""

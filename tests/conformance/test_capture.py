@@ -20,7 +20,7 @@ from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.device import reader
 from adpsgd_node.trainer.device.reader import SteppedReader
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.fake_cuda import CPU, FakeCuda
 
 

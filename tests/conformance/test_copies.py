@@ -20,8 +20,8 @@ from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.model_buffer.staged import FRESH_STEPS, MAX_UNDER_WAY
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, Copy, Ticket
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.exact_view import exact_view
 from support.fake_cuda import FakeCuda
 from support.replicas import Bound, bind

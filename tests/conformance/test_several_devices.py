@@ -11,7 +11,7 @@ from adpsgd_node.model_buffer import Layout, StagedModelBuffer
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, CopyEngine
 from adpsgd_node.trainer.device.engine_group import EngineGroup, engine_for
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.exact_view import exact_view
 from support.fake_cuda import CPU, FakeCuda
 from support.replicas import Bound

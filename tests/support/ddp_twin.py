@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.algorithms.baselines.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.wire.trainer import Go
 from support.trainer_world import HOST, QuietLink
 

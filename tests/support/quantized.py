@@ -13,7 +13,7 @@ from torch import nn
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 WIDTH = 320
 """Of a layer: its weight is large in every dtype."""

@@ -15,7 +15,7 @@ from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine, StreamCop
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.delayed_copy_engine import DelayedCopyEngine
 from support.fake_cuda import FakeCuda
 

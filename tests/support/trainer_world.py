@@ -14,7 +14,7 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.algorithms.baselines.allreduce import AllReduceStrategy
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup, listen
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.wire.trainer import Go
 from support.patience import on_clock
 

@@ -137,9 +137,10 @@ def _tree(text: str) -> Tree:
 
 def _enforced_layers() -> Tree:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    whole, daemon = (contract["layers"] for contract in contracts if contract["type"] == "layers")
+    whole, daemon, trainer = (contract["layers"] for contract in contracts if contract["type"] == "layers")
     layers: Tree = {}
-    for prefix, number, names in (("", "", whole), ("adpsgd_node.daemon.", "8.", daemon)):
+    parts = (("", "", whole), ("adpsgd_node.daemon.", "8.", daemon), ("adpsgd_node.trainer.", "8.", trainer))
+    for prefix, number, names in parts:
         for layer, line in enumerate(reversed(names), 1):
             layers |= {_path(prefix + name): f"{number}{layer}" for name in line.split(" | ")}
     return layers

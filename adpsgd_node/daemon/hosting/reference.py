@@ -1,6 +1,6 @@
 """Pass the run's reference batch between this node's script and the run's state, and log how the two batches differ.
 
-`core/reference.py` has the rule, which the script's process applies (`trainer/reference.py`).
+`core/reference.py` has the rule, which the script's process applies (`trainer/rate/reference.py`).
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ the file from which the trainer resumes.
 - `state` defines what the file contains, and loads it into the script's objects.
 - `state_file` writes the file, while the tensors on a device arrive piece by piece.
 - `optimizer_state` keeps what an optimizer's `state_dict` lacks, such as the settings that the script gave it.
+- `moments_size` remembers how much divided steps have enlarged an optimizer's second moments.
 - `user_state` handles the objects of `join(..., state=...)`, and converts their state to plain values.
 
 A file holds only tensors and plain values, so loading it never runs code. A file that cannot be used causes a warning,

@@ -25,6 +25,7 @@ import torch
 from torch import serialization
 
 from adpsgd_node.errors import TrainerError
+from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.checkpoint.optimizer_state import (
     PendingParamGroups,
     given_of,
@@ -42,10 +43,9 @@ from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.randomness import random_states, set_random_states
-from adpsgd_node.trainer.rate import moments_size
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.training import Restored, Training
 
 STATE_VERSION = 1

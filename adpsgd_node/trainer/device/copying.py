@@ -28,8 +28,8 @@ from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.device.copy_engine import Copy, CopyEngine, Ticket
 from adpsgd_node.trainer.device.replica import Replica, moved_error
 from adpsgd_node.trainer.device.spans import ChunkPlace, Span, Spans, views
-from adpsgd_node.trainer.model.inventory import Inventory
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_elements
+from adpsgd_node.trainer.tensors.inventory import Inventory
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part, own_elements
 
 
 class Order(IntEnum):

@@ -22,7 +22,7 @@ from torch import nn
 from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory, dtype_name
+from adpsgd_node.trainer.tensors.inventory import ExchangedTensor, Inventory, dtype_name
 
 _BUFFERS_OF = operator.attrgetter("_buffers")
 _FORM_OF = operator.attrgetter("shape", "dtype")

@@ -11,8 +11,8 @@ import torch
 from adpsgd_node.model_buffer import DeltaApplier, SharedModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.device.replica import Replica, moved_error
-from adpsgd_node.trainer.model.inventory import ExchangedTensor, Inventory
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import ExchangedTensor, Inventory
 
 RESIZED_BYTES = 64 << 10
 """Largest node-local buffer that the script may resize in place, as quantization observers do with theirs.

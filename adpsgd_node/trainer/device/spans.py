@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part
 
 MAX_COPY_BYTES = 32 << 20
 """Longest span that joining may produce. A small copy by the script, as in `loss.item()`, waits for at most one

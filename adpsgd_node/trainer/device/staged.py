@@ -37,9 +37,9 @@ from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.model_buffer.ring import RingBuffer
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket, out_of_memory
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
-from adpsgd_node.trainer.model.inventory import Inventory
-from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import Inventory
+from adpsgd_node.trainer.tensors.sharded import local_part
 
 DEVICE_SHARE = 0.05
 """Device memory for deltas, as a fraction of the parameters' size on the device; with several devices, on the one

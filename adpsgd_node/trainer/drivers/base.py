@@ -8,9 +8,9 @@ from dataclasses import replace
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.start import EpochEvidence, Start, decide_start, target_is_rest
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.drivers.driver import LoopDriver
 from adpsgd_node.trainer.drivers.own_checkpoint import Position, ask_to_begin
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.loop_driver import LoopDriver
 from adpsgd_node.trainer.reporting.warning import log_decision
 
 MEASURED_STEPS = 8

@@ -1,8 +1,7 @@
 """Decide what happens to each tensor of the script's model: whether it is averaged, compared or only saved.
 
-At `join`, `inventory` selects the *exchanged* tensors: the trained parameters and the floating-point buffers. They are
-stored in the model buffer, the memory that is shared with the daemon. The frozen and constant tensors are not in the
-model buffer, so the trainer handles them itself:
+The *exchanged* tensors, which `tensors/inventory.py` selects, are stored in the model buffer, the memory that is shared
+with the daemon. The frozen and constant tensors are not in the model buffer, so the trainer handles them itself:
 
 - `frozen` computes their digests, so that nodes can check that they all have the same values.
 - `frozen_saver` writes them to files, so that checkpoints and the daemon have the whole model.
@@ -12,13 +11,12 @@ model buffer, so the trainer handles them itself:
 A script is usually written for one machine, and may do things that would go wrong unnoticed on a node of a run:
 
 - `guard` notices parameters that are trained but not exchanged.
-- `loads` undoes a load of other weights over the run's model, unless `history` shows that it is a rollback after a jump
-  of the loss. It also loads a peer's model in place of one with NaN; `non_finite` then resets the optimizers' state.
+- `history` shows whether a load of other weights is a rollback after a jump of the loss; `weight_loads.py` undoes any
+  other load. `non_finite` resets the optimizers' state after a peer's model has replaced one with NaN.
 - `copies` keeps an optimizer's master weights in step with the model.
 - `slow_weights` adds the deltas of exchanges to an optimizer's other copies of the weights.
 - `averages` makes moving averages follow the run. `twins` finds them, and `decay` measures their updates.
-- `pruning` keeps the masks of `torch.nn.utils.prune` over restarts.
 - `buffers` undoes what skipped batches do to statistics, and warns of buffers in which the nodes' models differ.
 
-`save` writes the final model and the best one. `sharded` finds this rank's rows of a model that FSDP2 has sharded.
+`save` writes the final model and the best one.
 """

@@ -24,10 +24,10 @@ from torch.optim import Optimizer
 
 from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.model.decay import COPY_RATE, MissingUpdates, Position, Values, fitted_rate, is_update
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part
 from adpsgd_node.trainer.model.twins import Twin, TwinSearch
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import own_instances
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part
 
 MAX_TWINS = 16
 """Most twins that are watched."""

@@ -13,11 +13,11 @@ import torch
 from torch import nn
 
 from adpsgd_node.text import join_names
-from adpsgd_node.trainer.model.inventory import ExchangedTensor
-from adpsgd_node.trainer.model.pruning import is_mask, masks_of
-from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.reporting.unchanged_script import reworded
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import ExchangedTensor
+from adpsgd_node.trainer.tensors.pruning import is_mask, masks_of
+from adpsgd_node.trainer.tensors.sharded import local_part
 
 MAX_ELEMENTS = 1 << 24
 """Most elements of a buffer that is copied. Larger ones are tables or quantized weights, which no forward pass

@@ -22,11 +22,11 @@ from torch.optim import Optimizer
 from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.hook import with_inner
 from adpsgd_node.trainer.model.averages import MovingAverages
-from adpsgd_node.trainer.model.sharded import local_part
 from adpsgd_node.trainer.model.slow_weights import SlowWeight, SlowWeights
 from adpsgd_node.trainer.model.twins import is_weight
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.search import instances_of
+from adpsgd_node.trainer.tensors.sharded import local_part
 
 VALUES = 256
 """Number of leading elements by which two tensors are compared."""

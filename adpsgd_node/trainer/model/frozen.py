@@ -24,11 +24,11 @@ from adpsgd_node.errors import TrainerError
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader, host_parts
 from adpsgd_node.trainer.model.host_bytes import host_bytes, spread
-from adpsgd_node.trainer.model.inventory import dtype_name
-from adpsgd_node.trainer.model.pruning import other_name
 from adpsgd_node.trainer.model.state_tensors import StateTensors
 from adpsgd_node.trainer.reporting.unchanged_script import reworded
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import dtype_name
+from adpsgd_node.trainer.tensors.pruning import other_name
 
 SAMPLES = 1024
 """Elements in a fingerprint. They reveal changes that autograd's version counter misses, as through `.data`."""

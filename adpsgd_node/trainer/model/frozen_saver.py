@@ -37,11 +37,11 @@ from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, current_tensors, fingerprints
 from adpsgd_node.trainer.model.host_bytes import host_bytes
-from adpsgd_node.trainer.model.inventory import Inventory, dtype_name, dtype_problem
 from adpsgd_node.trainer.model.precision import kind_of, load_value, take_samples
-from adpsgd_node.trainer.model.pruning import MASK, Pruning, other_name
 from adpsgd_node.trainer.model.state_tensors import StateTensors, identity
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import Inventory, dtype_name, dtype_problem
+from adpsgd_node.trainer.tensors.pruning import MASK, Pruning, other_name
 from adpsgd_node.wire.trainer import MAX_FROZEN_BYTES
 
 SMALL_BYTES = 64 << 10

@@ -22,8 +22,8 @@ from torch.nn.modules.module import (
 )
 
 from adpsgd_node.errors import ConfigError, ModelError
-from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
+from adpsgd_node.trainer.tensors.inventory import Inventory
 
 FIX = "change model and optimizer only before join()"
 THAW = "add thaw=True to join(...), and start all nodes again. The run continues from its checkpoint"

@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from adpsgd_node.trainer.model.copies import known_copies
-from adpsgd_node.trainer.model.sharded import local_part
+from adpsgd_node.trainer.tensors.sharded import local_part
 
 
 def reset_non_finite_state(optimizer: Optimizer) -> None:

@@ -14,7 +14,7 @@ from adpsgd_node.core.tensor import FLOAT_DTYPES, MAX_SAMPLE_BYTES, QUANT_STATE,
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.host_bytes import host_bytes
-from adpsgd_node.trainer.model.inventory import dtype_name
+from adpsgd_node.trainer.tensors.inventory import dtype_name
 
 MIN_DISTINCT = 16
 """Fewest different values from which their precision is guessed. Ones and zeros fit every dtype."""

@@ -36,13 +36,13 @@ from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import entries_of
-from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem
 from adpsgd_node.trainer.model.precision import take_samples
-from adpsgd_node.trainer.model.pruning import MASK, ORIGINAL, other_name
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.trainer.model.state_tensors import StateTensors
 from adpsgd_node.trainer.reporting.unchanged_script import reworded
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.inventory import dtype_name, dtype_problem
+from adpsgd_node.trainer.tensors.pruning import MASK, ORIGINAL, other_name
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part, own_rows
 from adpsgd_node.wire.trainer import Agreed, Attached, Evaluated
 
 

@@ -20,8 +20,8 @@ import torch
 from torch import nn
 
 from adpsgd_node.core.tensor import QUANT_STATE
-from adpsgd_node.trainer.model.inventory import dtype_name
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part
+from adpsgd_node.trainer.tensors.inventory import dtype_name
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part
 
 _4BIT_PARTS = ("", ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
 _8BIT_SCALES = "SCB"

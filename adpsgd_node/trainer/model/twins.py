@@ -28,7 +28,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from adpsgd_node.source.frames import frames, is_of_script, local_variables
-from adpsgd_node.trainer.model.sharded import is_sharded, local_part
+from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part
 
 MAX_DEPTH = 5
 """Most attributes and items on the path from a variable to a twin."""

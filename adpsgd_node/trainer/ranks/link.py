@@ -25,9 +25,9 @@ from adpsgd_node.errors import AdpsgdError, DaemonLostError, ModelError, Trainer
 from adpsgd_node.system.linux import memory_file
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.link import DaemonLink
-from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.model.state_tensors import flatten
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.sharded import is_sharded
 
 WAIT_LIMIT_S = 1800.0
 """Longest wait of one rank for another: as long as torch's own collectives wait by default with gloo."""

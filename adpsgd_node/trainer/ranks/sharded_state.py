@@ -26,8 +26,8 @@ from adpsgd_node.model_buffer.header import TrainerState
 from adpsgd_node.trainer.checkpoint.state import capture, take_sharded_state
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver
 from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model.inventory import Inventory
-from adpsgd_node.trainer.model.sharded import local_part, own_elements, own_rows
+from adpsgd_node.trainer.tensors.inventory import Inventory
+from adpsgd_node.trainer.tensors.sharded import local_part, own_elements, own_rows
 
 ALIGNMENT = 64
 """Each tensor begins at a multiple of this many bytes."""

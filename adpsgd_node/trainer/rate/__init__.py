@@ -14,5 +14,6 @@ it to its *position*, the number of steps that it would have made on one machine
 - `scaled_rate.py` multiplies the scheduled rate by the factor of `scale_lr` or `adascale`, because one node's step
   moves the mean of n models by only 1/n. It does so only during `optimizer.step()`, so schedulers never see the factor.
 - `own_rate.py` does the same for optimizers that compute their own rate or warm-up, or rules out a part of the gain.
+- `reference.py` finds the size of the script's steps, and adapts them to the run's reference batch.
 - `divided.py` gives the factor for a divided step, and `optimizer_time.py` measures what more such steps would cost.
 """

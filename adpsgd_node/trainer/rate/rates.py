@@ -25,12 +25,12 @@ from adpsgd_node.trainer.rate import schedule
 from adpsgd_node.trainer.rate.foreign import ForeignSchedulers, may_be_scheduler
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
+from adpsgd_node.trainer.rate.reference import span_of
 from adpsgd_node.trainer.rate.replayed_settings import ReplayedSettings
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
-from adpsgd_node.trainer.reference import span_of
-from adpsgd_node.trainer.reporting.step_check import StepCheck
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.search import instances_where
+from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 
 MAX_SEARCHES = 3

@@ -1,8 +1,7 @@
 """Reports on the script, for its user and for the daemon.
 
-- `script_log` passes on the script's metrics and what it is busy with, and `late_log` fetches metrics from a device.
+- `script_log` passes on the script's metrics and what it is busy with.
 - `imported_code` describes the script's code, so that nodes can compare it.
 - `shared_folder` warns if another node's script writes to the same folder.
-- `step_check` finds what the run cannot follow. `warning` shows that to the user, and `unchanged_script` rewords it for
-  a script that does not call `join`.
+- `warning` shows a warning to the user, and `unchanged_script` rewords it for a script that does not call `join`.
 """

@@ -10,7 +10,7 @@ from torch import nn
 
 from adpsgd_node.auto.choice import choose, choose_as_released, described, note_created, stepping
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 
 def sgd(*modules):

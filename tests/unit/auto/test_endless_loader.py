@@ -6,8 +6,8 @@ import pytest
 from torch.utils.data import BatchSampler, DataLoader
 
 from adpsgd_node.auto.loaders import patch_loaders
-from adpsgd_node.trainer.data.loader import index_sampler, indexed_by
 from adpsgd_node.trainer.data.order import ALONE, ShuffledOrder, order_of
+from adpsgd_node.trainer.loader import index_sampler, indexed_by
 
 DATA = range(12)
 

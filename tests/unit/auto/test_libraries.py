@@ -11,7 +11,7 @@ from adpsgd_node.auto.libraries import LIBRARIES, patch_library
 from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import TESTED, lacking_behind
-from adpsgd_node.trainer.data.loader import indexed_by
+from adpsgd_node.trainer.loader import indexed_by
 from adpsgd_node.trainer.rate.schedule import planned_steps
 from programs.catalog import PROGRAMS
 

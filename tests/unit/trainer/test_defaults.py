@@ -15,7 +15,7 @@ import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_FILE
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.errors import ModelError
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.joined_script import Start, exchange, fake_daemons, until
 from support.trainer_world import Member, together
 

@@ -12,7 +12,7 @@ from torch import nn
 import adpsgd_node
 from adpsgd_node.errors import ConfigError, DaemonLostError, ModelError, SchemaMismatchError, TrainerError, WireError
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TrainerState
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.wire.trainer import Failed
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Start, Training, fake_daemons

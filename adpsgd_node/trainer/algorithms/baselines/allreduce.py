@@ -33,8 +33,8 @@ from adpsgd_node.errors import AdpsgdError, ModelError, TrainerError
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
-from adpsgd_node.trainer.model.inventory import ExchangedTensor
 from adpsgd_node.trainer.progress import told_to_leave
+from adpsgd_node.trainer.tensors.inventory import ExchangedTensor
 
 STEP_CYCLE = 4096
 """Step numbers are compared modulo this, so that their sum over the largest number of nodes is exact in fp32."""

@@ -24,7 +24,7 @@ from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.wire.model import FetchHeader
 from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode

@@ -20,7 +20,7 @@ from adpsgd_node.errors import ModelError, PeerLostError, TrainerError
 from adpsgd_node.model_buffer import Command
 from adpsgd_node.trainer.algorithms.baselines import world as world_module
 from adpsgd_node.trainer.algorithms.baselines.allreduce import BUCKET_BYTES, FIRST_BUCKET_BYTES, AllReduceStrategy, plan
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support import ddp_twin
 from support.patience import on_clock
 from support.trainer_world import HOST, LIMIT_S, Member, together

@@ -21,7 +21,7 @@ from adpsgd_node.trainer.checkpoint.state import capture, read_state, restore
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState, from_plain, load_all, to_plain
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.joined_script import new_header
 
 Optimizer = torch.optim.Optimizer

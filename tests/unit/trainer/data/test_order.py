@@ -19,11 +19,11 @@ from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.assigned_samples import Positions
-from adpsgd_node.trainer.data.loader import _worker_generator, index_sampler
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
 from adpsgd_node.trainer.data.sampler_epochs import group_length
-from adpsgd_node.trainer.data.seeds import seed_of
+from adpsgd_node.trainer.loader import _worker_generator, index_sampler
 from adpsgd_node.trainer.randomness import seeded
+from adpsgd_node.trainer.seeds import seed_of
 
 DATA = range(100)
 

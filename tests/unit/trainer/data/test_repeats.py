@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.order_seed import encode_seed
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
-from adpsgd_node.trainer.data.loader import Batches, assign_loader
+from adpsgd_node.trainer.loader import Batches, assign_loader
 from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.wire.trainer import DataRead
 from support.assigning_daemon import Script

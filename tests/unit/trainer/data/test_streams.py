@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from adpsgd_node.core.assignment.lanes import Gift, LaneReport
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data import stream_position
-from adpsgd_node.trainer.data.loader import Batches
+from adpsgd_node.trainer.loader import Batches
 from support.assigning_daemon import Script
 
 pytestmark = pytest.mark.extended

@@ -15,7 +15,7 @@ from adpsgd_node.trainer.device import reader
 from adpsgd_node.trainer.model import frozen
 from adpsgd_node.trainer.model.frozen import TensorDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 WIDTH = LARGE_BYTES // 32
 """Of a layer with 16 inputs: its weight is large."""

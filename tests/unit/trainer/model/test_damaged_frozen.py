@@ -12,7 +12,7 @@ from adpsgd_node.checkpoint.frozen_file import REST_FILE, FrozenTensors, verify_
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.checkpoints import flip, manifest_of
 
 

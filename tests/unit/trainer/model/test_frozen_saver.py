@@ -18,7 +18,7 @@ from adpsgd_node.checkpoint.model_file import read_header, read_metadata
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.wire.trainer import FinalConsensus, Ready
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Training, fake_daemons, until

@@ -11,7 +11,7 @@ from torch import nn
 
 from adpsgd_node.errors import ConfigError, ModelError
 from adpsgd_node.trainer.model.guard import ModelGuard
-from adpsgd_node.trainer.model.inventory import take_inventory
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 
 def sgd(*parts: nn.Module) -> torch.optim.Optimizer:

@@ -16,9 +16,9 @@ from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.tensor import CHANGED_PARAMETER, FrozenDigests
 from adpsgd_node.errors import CheckpointError, ModelError
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.model.save import take_best, write_state_dict
 from adpsgd_node.trainer.model.state_tensors import StateTensors
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.quantized import WIDTH, EightBit, FourBit, Plain, Tuned, digests_of, saved
 
 pytestmark = pytest.mark.extended

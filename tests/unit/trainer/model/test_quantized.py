@@ -12,9 +12,9 @@ from torch import nn
 
 from adpsgd_node.trainer.model import host_bytes
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.model.save import write_state_dict
 from adpsgd_node.trainer.model.state_tensors import StateTensors
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 from support.quantized import EightBit, FourBit, Plain, Tuned
 
 

@@ -15,10 +15,10 @@ from adpsgd_node.errors import DaemonLostError, TrainerError
 from adpsgd_node.model_buffer.header import Command, DataParallelRank, read_place, write_place
 from adpsgd_node.model_buffer.rank_memory import RECORD_FIELDS, RECORDS, RankMemory
 from adpsgd_node.trainer.device.staged import StagedReplica
+from adpsgd_node.trainer.rank_roles.follow import Follow
+from adpsgd_node.trainer.rank_roles.lead import Lead
 from adpsgd_node.trainer.ranks import group, link
-from adpsgd_node.trainer.ranks.follow import Follow
 from adpsgd_node.trainer.ranks.group import new_view, read_record, write_record
-from adpsgd_node.trainer.ranks.lead import Lead
 from adpsgd_node.trainer.ranks.rank import Rank
 from support.joined_script import new_header
 

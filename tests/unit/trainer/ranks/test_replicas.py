@@ -15,8 +15,8 @@ from adpsgd_node.model_buffer import Layout, StagedModelBuffer
 from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.device.copy_engine import BlockingCopyEngine
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import Inventory, take_inventory
-from adpsgd_node.trainer.ranks.follow import FollowingReplica
+from adpsgd_node.trainer.rank_roles.follow import FollowingReplica
+from adpsgd_node.trainer.tensors.inventory import Inventory, take_inventory
 from support.delayed_copy_engine import DelayedCopyEngine
 from support.mesh import RANKS, Mesh
 from support.replicas import DTYPES, bind, whole

@@ -9,12 +9,13 @@ from safetensors.torch import save_file
 from adpsgd_node.core.loop.passes import Ledger, Passes, Run
 from adpsgd_node.core.loop.scheduler_calls import AHEAD_STEPS, SchedulerCalls
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
+from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.late_start import MakeUp
 from adpsgd_node.trainer.moments import load_moments
 from adpsgd_node.trainer.ranks.group import new_view
-from adpsgd_node.trainer.rate import moments_size, optimizer_time
+from adpsgd_node.trainer.rate import optimizer_time
 from adpsgd_node.trainer.rate.divided import DividedRate
 from adpsgd_node.trainer.rate.scaled_rate import is_adaptive, is_known
 from support.fake_cuda import FakeCuda

@@ -8,9 +8,9 @@ from torch import nn
 
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.model.guard import ModelGuard
-from adpsgd_node.trainer.model.inventory import take_inventory
 from adpsgd_node.trainer.reporting import unchanged_script
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded, reworded_errors
+from adpsgd_node.trainer.tensors.inventory import take_inventory
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.data.loader import Batches, assign_loader
+from adpsgd_node.trainer.loader import Batches, assign_loader
 from adpsgd_node.trainer.node import loop_of
 from adpsgd_node.trainer.reporting import unchanged_script
 from support.assigning_daemon import reading_ahead, scripts

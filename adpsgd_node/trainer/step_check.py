@@ -29,7 +29,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.source.lengths import EpochLength, epoch_by_length, mean_over_epoch
 from adpsgd_node.source.loops import Limit, limits_of_steps
 from adpsgd_node.trainer.data.order import length_of
-from adpsgd_node.trainer.drivers.driver import LoopDriver
+from adpsgd_node.trainer.loop_driver import LoopDriver
 from adpsgd_node.trainer.reporting.skipped_epochs import SKIP_LINES, SkippedEpochs
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged, reworded
 from adpsgd_node.trainer.reporting.warning import warn

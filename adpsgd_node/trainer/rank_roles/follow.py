@@ -26,21 +26,21 @@ from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.data.drawing import Decide
-from adpsgd_node.trainer.data.seeds import RunSeed
 from adpsgd_node.trainer.device.copy_engine import CopyEngine, Ticket
 from adpsgd_node.trainer.device.copying import CopyingReplica, Order
 from adpsgd_node.trainer.device.engine_group import engine_for
 from adpsgd_node.trainer.device.reader import HostReader, MakeEngine
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.save import take_best
-from adpsgd_node.trainer.model.sharded import reshard
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Result, result_of
 from adpsgd_node.trainer.ranks.group import LAST, ORDERS, SAVE, Group, read_record
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, load_copy, meet
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.ranks.sharded_state import FrozenRows, save_part
+from adpsgd_node.trainer.seeds import RunSeed
+from adpsgd_node.trainer.tensors.inventory import Inventory
+from adpsgd_node.trainer.tensors.sharded import reshard
 from adpsgd_node.trainer.training import Training
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, Go, Ready, Saved
 

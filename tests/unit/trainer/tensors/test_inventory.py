@@ -21,9 +21,9 @@ from adpsgd_node.checkpoint.model_file import StoredEntry, storable
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.device.reader import host_parts
-from adpsgd_node.trainer.model import inventory
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import dtype_name, dtype_problem, take_inventory
+from adpsgd_node.trainer.tensors import inventory
+from adpsgd_node.trainer.tensors.inventory import dtype_name, dtype_problem, take_inventory
 
 
 def names(model: nn.Module, **options: Any) -> list[str]:

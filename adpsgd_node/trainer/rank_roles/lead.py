@@ -25,13 +25,13 @@ from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.staged import StagedReplica
-from adpsgd_node.trainer.model.inventory import Inventory
 from adpsgd_node.trainer.model.save import save_model_buffer
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Result, told_to_leave
 from adpsgd_node.trainer.ranks.group import LAST, ORDERS, SAVE, Group, read_record, write_record
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, accept, copy_model
 from adpsgd_node.trainer.ranks.rank import Rank
+from adpsgd_node.trainer.tensors.inventory import Inventory
 from adpsgd_node.wire.trainer import Agreed, Attach, Failed, FinalConsensus, Go, Ready, Saved
 
 

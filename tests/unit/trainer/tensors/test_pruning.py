@@ -15,9 +15,9 @@ from torch.nn.utils import prune
 import adpsgd_node
 from adpsgd_node.checkpoint.frozen_file import find_large
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.model.inventory import take_inventory
-from adpsgd_node.trainer.model.pruning import Pruning, masks_of
 from adpsgd_node.trainer.model.save import take_best, write_state_dict
+from adpsgd_node.trainer.tensors.inventory import take_inventory
+from adpsgd_node.trainer.tensors.pruning import Pruning, masks_of
 from support.fake_daemon import FakeDaemon
 
 

@@ -11,9 +11,9 @@ import torch
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
+from adpsgd_node.trainer import late_log
 from adpsgd_node.trainer.device.readback import Readback
-from adpsgd_node.trainer.reporting import late_log
-from adpsgd_node.trainer.reporting.late_log import LateLog
+from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.reporting.script_log import ScriptLog
 
 

@@ -32,12 +32,12 @@ from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, o
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.rest_order import RestOrder
-from adpsgd_node.trainer.data.seeds import chosen_seed
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
+from adpsgd_node.trainer.seeds import chosen_seed
 
 _END: Any = object()
 

@@ -19,9 +19,9 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.model.history import History
 from adpsgd_node.trainer.model.non_finite import reset_non_finite_state
-from adpsgd_node.trainer.model.sharded import is_sharded
 from adpsgd_node.trainer.reporting.unchanged_script import reworded
 from adpsgd_node.trainer.reporting.warning import warn
+from adpsgd_node.trainer.tensors.sharded import is_sharded
 from adpsgd_node.trainer.training import Training
 
 FAR = 0.05

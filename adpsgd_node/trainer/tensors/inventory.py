@@ -38,8 +38,8 @@ from torch import nn
 from adpsgd_node.checkpoint.model_file import StoredEntry, encode_header, item_bytes, storable
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
-from adpsgd_node.trainer.model.pruning import MASK, other_name
-from adpsgd_node.trainer.model.sharded import division_problem, is_sharded, local_part, reshard
+from adpsgd_node.trainer.tensors.pruning import MASK, other_name
+from adpsgd_node.trainer.tensors.sharded import division_problem, is_sharded, local_part, reshard
 
 _EXCHANGED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 _PARALLEL = nn.parallel.DistributedDataParallel
