@@ -14,7 +14,7 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
-from support.released import LOAD_LIMIT_S, released_program
+from support.released import LOAD_LIMIT_S
 
 SIZE, BATCH, EPOCHS = 1600, 8, 3
 CHUNK_BYTES = 1 << 20
@@ -47,14 +47,14 @@ for epoch in range({EPOCHS}):
 """
 
 
-async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = (), **more_of_b) -> list[NodeProcess]:
+async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = ()) -> list[NodeProcess]:
     (script := nodes.folder / "train.py").write_text(SCRIPT)
     (gate := nodes.folder / "go").unlink(missing_ok=True)
     options = ("--auto", f"--epochs={EPOCHS}", "--emulate-step-ms=25", "--max-slowdown=100", *options)
     words, output = [str(script), str(gate)], f"--output={nodes.folder}/"
     a = nodes.start("a", *options, output + "a", script=words)
     seeds = [(await a.up()).self_member.address]
-    b = nodes.start("b", *options, *of_b, output + "b", script=words, seeds=seeds, **more_of_b)
+    b = nodes.start("b", *options, *of_b, output + "b", script=words, seeds=seeds)
     for node in (a, b):
         await node.until(lambda node=node: "] ready" in node.text(), "its script", LOAD_LIMIT_S)
     gate.touch()
@@ -129,14 +129,6 @@ async def test_rare_exchanges_get_outer_momentum_and_the_models_agree_after_a_ch
 
 
 @pytest.mark.slow
-async def test_the_cheap_end_works_with_a_node_of_version_0_3(nodes: Nodes) -> None:
-    released = {"PYTHONPATH": str(released_program("2b954a5e"))}
-    options = ("--codec=int4", "--exchanges-per-step=0.04", "--tolerance=1e-4")
-    await finish_of(nodes, await start_two(nodes, *options, environment=released))
-    assert widest_distance([nodes.folder / name / "model.safetensors" for name in "ab"]) <= 1e-4
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--no-adascale", "--scale-lr"])
 async def test_without_the_gain_the_run_trains_the_samples_of_one_machine(nodes: Nodes, option: str) -> None:
     finish = await finish_of(nodes, await start_two(nodes, option))
@@ -151,20 +143,3 @@ async def test_the_gain_grows_with_other_kinds_of_exchanges(nodes: Nodes, of_b: 
         await node.wait_for(lambda status: status.worth and status.worth.gain > 1.3, "a gain")
     finish = await finish_of(nodes, group)
     assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
-
-
-@pytest.mark.slow
-async def test_a_node_of_version_0_3_ends_the_gain(nodes: Nodes) -> None:
-    (script := nodes.folder / "train.py").write_text(SCRIPT)
-    options, gates = ("--auto", f"--epochs={EPOCHS}"), {name: nodes.folder / f"go-{name}" for name in "ab"}
-    words = {name: [str(script), str(gate)] for name, gate in gates.items()}
-    a = nodes.start("a", *options, "--emulate-step-ms=60", f"--output={nodes.folder}/a", script=words["a"])
-    seeds, released = [(await a.up()).self_member.address], {"PYTHONPATH": str(released_program("2b954a5e"))}
-    b = nodes.start("b", *options, "--emulate-step-ms=25", script=words["b"], seeds=seeds, environment=released)
-    # On a busy machine, loading b's script can take longer than a's whole training.
-    await b.until(lambda: "] ready" in b.text(), "its script", LOAD_LIMIT_S)
-    gates["a"].touch()
-    await a.training()
-    gates["b"].touch()
-    assert (await finish_of(nodes, [a, b]))["extra"] == 0
-    assert "b runs version 0.3.0 or earlier" in a.text()

@@ -15,7 +15,6 @@ import pytest
 
 from adpsgd_node.daemon.control.admin import request_invitation
 from support.node_process import COMMAND, PATIENCE_S, NodeProcess, Nodes
-from support.released import released_program
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -116,11 +115,8 @@ async def on_one_machine(nodes: Nodes, code: str) -> dict:
     return json.loads((nodes.folder / "result.json").read_text())
 
 
-async def on_two_nodes(nodes: Nodes, code: str, *, release: str = "", **settings: str) -> list[dict]:
-    """Type README's two commands, each in a folder of its own, and return the results of both scripts.
-
-    release: the commit that the first node runs.
-    """
+async def on_two_nodes(nodes: Nodes, code: str, **settings: str) -> list[dict]:
+    """Type README's two commands, each in a folder of its own, and return the results of both scripts."""
     np.zeros(2, np.int64).tofile(nodes.folder / "steps")
     # Ports are free ones, and exchanges do not make way for the other tests that keep the processors busy.
     settings |= {"ADPSGD_LISTEN": "127.0.0.1:0", "ADPSGD_MAX_SLOWDOWN": "100", "XDG_RUNTIME_DIR": str(nodes.runtime)}
@@ -130,8 +126,6 @@ async def on_two_nodes(nodes: Nodes, code: str, *, release: str = "", **settings
         folder = write_project(nodes.folder / name, code).parent
         variables |= {"ADPSGD_NAME": name, "MACHINE": str(machine), "HOME": str(folder)}
         variables |= settings
-        if release and not machine:
-            variables["PYTHONPATH"] = str(released_program(release))
         if nodes.fresh:
             process = nodes.spawn([COMMAND, *arguments], folder, variables)
         else:
@@ -149,17 +143,15 @@ async def on_two_nodes(nodes: Nodes, code: str, *, release: str = "", **settings
     return [json.loads((node.folder / "result.json").read_text()) for node in group]
 
 
-@pytest.mark.parametrize(
-    ("buffer", "release"), [("shared", ""), ("staged", ""), pytest.param("shared", "2e446208", marks=pytest.mark.slow)]
-)
-async def test_two_nodes_reach_the_loss_of_one_machine_in_fewer_steps(nodes: Nodes, buffer: str, release: str) -> None:
+@pytest.mark.parametrize("buffer", ["shared", "staged"])
+async def test_two_nodes_reach_the_loss_of_one_machine_in_fewer_steps(nodes: Nodes, buffer: str) -> None:
     alone = await on_one_machine(nodes, regression(buffer))
     # The mean of two models that make 70 % of the steps at the script's own rate gets as far as this one.
     without_gain = await on_one_machine(nodes, regression(buffer, MOST_STEPS * ADAMW_RATE))
     assert without_gain["loss"] > LOSS_MARGIN**2 * alone["loss"], "the task is too easy to show a missing gain"
 
     nodes.fresh = True
-    for result in await on_two_nodes(nodes, regression(buffer), release=release):
+    for result in await on_two_nodes(nodes, regression(buffer)):
         print(f"loss {result['loss']:.3f} in {len(result['moves'])} steps; alone {alone['loss']:.3f} in {STEPS}")
         assert result["buffer"] == buffer
         assert result["loss"] <= LOSS_MARGIN * alone["loss"]

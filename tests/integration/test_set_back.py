@@ -7,7 +7,6 @@ import json
 import os
 import signal
 from collections import Counter
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,7 +15,6 @@ from safetensors.torch import load_file
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.wire.commands import TargetChange
 from support.node_process import NodeProcess, Nodes
-from support.released import released_program
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
 SCRIPT = """
@@ -55,17 +53,16 @@ def notes(nodes: Nodes, name: str) -> list[dict]:
     return [json.loads(line) for line in path.read_text().splitlines() if line.endswith("}")] if path.exists() else []
 
 
-async def start(nodes: Nodes, *options: str, released: Path | None = None, **given: dict) -> list[NodeProcess]:
-    """Start nodes by name, and let their scripts begin together. released: the program of the last."""
+async def start(nodes: Nodes, *options: str, **given: dict) -> list[NodeProcess]:
+    """Start nodes by name, and let their scripts begin together."""
     (script := nodes.folder / "train.py").write_text(SCRIPT)
     (nodes.folder / "go").unlink(missing_ok=True)
     group, seeds = [], []
     for name, values in given.items():
-        old = {"PYTHONPATH": str(released)} if released and len(group) == len(given) - 1 else None
         words = [str(script), str(nodes.folder), json.dumps(values)]
         own = (f"--output={nodes.folder / name}", "--exchanges-per-step=1", "--cold-start-timeout=1")
         own += ("--ranks=2",) * values.get("ranks", False)
-        group.append(nodes.start(name, *options, *own, script=words, seeds=seeds, environment=old))
+        group.append(nodes.start(name, *options, *own, script=words, seeds=seeds))
         seeds = [(await group[0].up()).self_member.address]
     for node in group:
         await node.says("training starts")
@@ -82,12 +79,11 @@ def signal_all(nodes: Nodes, node: NodeProcess, number: signal.Signals) -> None:
 @pytest.mark.guarantee
 @pytest.mark.parametrize(
     "case",
-    ["plain", *(pytest.param(case, marks=pytest.mark.campaign) for case in ("released", "staged", "ranks", "restart"))],
+    ["plain", *(pytest.param(case, marks=pytest.mark.campaign) for case in ("staged", "ranks", "restart"))],
 )
 async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, case: str) -> None:
     """restart: the other node is started again meanwhile, so it has not seen the sleeper go away."""
-    released = released_program("0eda1526") if case == "released" else None
-    a, b = await start(nodes, "--epochs=100", released=released, a={}, b={case: True})
+    a, b = await start(nodes, "--epochs=100", a={}, b={case: True})
     await b.until(lambda: len(notes(nodes, "b")) > 3, "its first steps")
     signal_all(nodes, b, signal.SIGSTOP)
     slept = len(notes(nodes, "a"))
@@ -100,16 +96,15 @@ async def test_a_node_that_wakes_up_does_not_bring_its_old_model(nodes: Nodes, c
         await a.until(lambda: len(notes(nodes, "a")) > slept + 500, "steps after its restart")
     woke, old = len(notes(nodes, "a")), len(notes(nodes, "b"))
     signal_all(nodes, b, signal.SIGCONT)
-    await (a.says("restart b, so that it copies the run's model") if released else b.says("copies the model of a"))
+    await b.says("copies the model of a")
     await a.until(lambda: len(notes(nodes, "b")) > old + 100, "steps of b")
     errors = [note["error"] for note in notes(nodes, "a")[woke:]]
     assert max(errors) < 0.01 * notes(nodes, "b")[old - 1]["error"]
-    if not released:
-        made = len(notes(nodes, "b"))
-        await b.until(lambda: len(notes(nodes, "b")) > made + 30, "steps with the copied model")
-        assert notes(nodes, "b")[-1]["error"] < 2 * errors[0]
-        exchanges = (await b.status()).exchanges_initiated
-        await b.wait_for(lambda status: status.exchanges_initiated > exchanges + 5, "further exchanges")
+    made = len(notes(nodes, "b"))
+    await b.until(lambda: len(notes(nodes, "b")) > made + 30, "steps with the copied model")
+    assert notes(nodes, "b")[-1]["error"] < 2 * errors[0]
+    exchanges = (await b.status()).exchanges_initiated
+    await b.wait_for(lambda status: status.exchanges_initiated > exchanges + 5, "further exchanges")
 
 
 @pytest.mark.slow

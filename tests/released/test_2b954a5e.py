@@ -53,21 +53,18 @@ def share_in_order(node: NodeProcess, kind: str) -> float:
     return sum(pair in known for pair in pairs) / len(pairs)
 
 
-async def train_together(nodes: Nodes, kind: str, released: dict[str, bool], *arguments: str) -> list[NodeProcess]:
-    """Start nodes one after the other, and let them end the run with the same model.
-
-    released: the name of each node, and whether it runs the release.
-    """
+async def train_together(nodes: Nodes, kind: str, *names: str) -> list[NodeProcess]:
+    """Start nodes one after the other, and let them end the run with the same model."""
     gate, started = nodes.folder / "all-train", []
-    for name, is_released in released.items():
+    for name in names:
         seeds = [(await node.up()).self_member.address for node in started]
         # The first node has 80 slow steps or more, which is time enough for the second one to load torch.
-        words = [f"--slow-until={gate}", "--step-s=0.02", *arguments]
-        started.append(node := start(nodes, name, kind, *words, released=is_released, seeds=seeds))
+        words = [f"--slow-until={gate}", "--step-s=0.02"]
+        started.append(node := start(nodes, name, kind, *words, seeds=seeds))
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
     gate.touch()
     assert [await end_of(node) for node in started] == [0, 0], "\n".join(node.text() for node in started)
-    one, other = (read_tensors(nodes.folder / name / MODEL_FILE) for name in released)
+    one, other = (read_tensors(nodes.folder / name / MODEL_FILE) for name in names)
     assert sorted(one) == sorted(other)
     weights = [name for name in one if name.endswith(("weight", "bias"))]
     first, second = (np.concatenate([model[name].ravel() for name in weights]) for model in (one, other))
@@ -95,24 +92,7 @@ async def test_our_checkpoint_and_our_node_pass_on_what_the_release_began_with(n
     output = Path(shutil.copytree(STORED / GAN, nodes.folder / "a"))
     await stop_after(start(nodes, "a", GAN, "--slow-after=2"), 2)
     shutil.rmtree(output / "checkpoints" / min(path.name for path in (STORED / GAN / "checkpoints").iterdir()))
-    for node in await train_together(nodes, GAN, {"a": False, "b": False}):
+    for node in await train_together(nodes, GAN, "a", "b"):
         assert share_in_order(node, GAN) > 0.9
         assert sorted(read_tensors(nodes.folder / node.name / MODEL_FILE)) == facts(GAN)["names"]
         assert schema(nodes.folder / node.name) == schema(STORED / GAN)
-
-
-@pytest.mark.parametrize(
-    "kind",
-    [pytest.param(kind, marks=pytest.mark.extended if kind == GAN else pytest.mark.slow) for kind in KINDS],
-)
-async def test_our_node_joins_a_run_of_the_release(nodes: Nodes, kind: str) -> None:
-    for node in await train_together(nodes, kind, {"old": True, "new": False}):
-        assert share_in_order(node, kind) > 0.9
-        assert sorted(read_tensors(nodes.folder / node.name / MODEL_FILE)) == facts(kind)["names"]
-
-
-@pytest.mark.slow
-async def test_a_node_of_the_release_joins_our_run(nodes: Nodes) -> None:
-    """The release names a model by a loop variable, and cannot take other names; so this script has none."""
-    for node in await train_together(nodes, GAN, {"new": False, "old": True}, "--no-loop-variable"):
-        assert steps_of(node)

@@ -1,4 +1,4 @@
-"""A run of version 0.5.0 to 0.7.0 goes on from its files and beside its nodes, with counters and moving average.
+"""A run of version 0.5.0 to 0.7.0 goes on from its files, with counters and moving average.
 
 The scripts `make_COMMIT.py` have stored such runs, with what each release trains when it goes on.
 """
@@ -11,14 +11,13 @@ import shutil
 from pathlib import Path
 from types import ModuleType
 
-import numpy as np
 import pytest
-import torch
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
+from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
 from support import release_0_5, release_0_6, release_0_7
+from support.authority import key_file
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
 from support.release_0_3 import steps_of
@@ -29,8 +28,6 @@ pytestmark = pytest.mark.timeout(400)
 LATE_STEPS = 4
 """Steps by which a counter, a rate or the end may be off, as the daemon counts with a delay."""
 RATE_PER_STEP = 0.001 / 300
-TOLERANCE = 1e-3
-"""Of a run, by default: the relative distance below which two models count as equal."""
 
 
 @pytest.fixture(params=[release_0_5, release_0_6, release_0_7], ids=["0.5.0", "0.6.0", "0.7.0"])
@@ -80,28 +77,17 @@ async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, 
     assert (output / MODEL_FILE).read_bytes() == (release.STORED / "finished" / MODEL_FILE).read_bytes()
 
 
-@pytest.mark.parametrize(
-    "first", [pytest.param("old", marks=pytest.mark.extended), pytest.param("new", marks=pytest.mark.slow)]
-)
-async def test_our_node_and_one_of_the_release_train_one_run(
-    nodes: Nodes, release: ModuleType, key: Path, first: str
-) -> None:
-    gate, started = nodes.folder / "both-train", dict[str, NodeProcess]()
-    for name in sorted(("old", "new"), key=lambda name: name != first):
-        seeds = [(await node.up()).self_member.address for node in started.values()]
-        words = f"--slow-until={gate}", "--step-s=0.01"
-        node = started[name] = release.start(nodes, name, key, *words, released=name == "old", seeds=seeds)
+@pytest.mark.slow
+async def test_every_page_and_key_of_the_releases_is_still_there(nodes: Nodes) -> None:
+    gate, started, key = nodes.folder / "both-train", list[NodeProcess](), key_file(nodes.folder)
+    for name in "ab":
+        seeds = [(await node.up()).self_member.address for node in started]
+        node = release_0_5.start(nodes, name, key, f"--slow-until={gate}", "--step-s=0.01", seeds=seeds)
+        started.append(node)
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
-    missing = set(json.loads((release.STORED / "pages.json").read_text()))
-    address = (await started["new"].training()).http_address
+    missing = {name for path in release_0_5.STORED.parent.glob("*/pages.json") for name in json.loads(path.read_text())}
+    assert missing
+    address = (await started[0].training()).http_address
     async with patiently(PATIENCE_S):
         while missing := missing - set(await pages(address)):  # some keys appear only after an exchange
             await asyncio.sleep(POLL_EVERY_S)  # until the next check
-    gate.touch()
-    assert [await end_of(node) for node in started.values()] == [0, 0], "\n".join(n.text() for n in started.values())
-    old, new = (read_tensors(nodes.folder / name / MODEL_FILE)["weight"] for name in ("old", "new"))
-    assert np.linalg.norm(old - new) <= TOLERANCE * np.linalg.norm(old)
-    assert np.array_equal(torch.load(started["new"].folder / "last.pt")["weight"], new)
-    for node in started.values():
-        assert "train differently" not in node.text()
-        assert "learning rates differ" not in node.text()

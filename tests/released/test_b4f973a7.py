@@ -1,35 +1,30 @@
-"""A run that began under version 0.4.0 goes on from its files and beside its nodes, and keeps the script's counters.
+"""A run that began under version 0.4.0 goes on from its files, and keeps the script's counters.
 
 `make_b4f973a7.py` has stored such a run, together with what that release trains when it goes on from it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
+from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
-from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
-from support.patience import patiently
+from support.node_process import NodeProcess, Nodes
 from support.release_0_3 import steps_of
 from support.release_0_4 import STORED, start
-from support.released import LOAD_LIMIT_S, end_of, pages
+from support.released import LOAD_LIMIT_S, end_of
 
 pytestmark = pytest.mark.timeout(400)
 
 LATE_STEPS = 4
 """Steps by which a rate or the end may be off, as the daemon counts with a delay."""
 RATE_PER_STEP = 0.001 / 300
-TOLERANCE = 1e-3
-"""Of a run, by default: the relative distance below which two models count as equal."""
 
 
 @pytest.fixture
@@ -77,24 +72,15 @@ async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, 
     assert (output / MODEL_FILE).read_bytes() == (STORED / "finished" / MODEL_FILE).read_bytes()
 
 
-@pytest.mark.parametrize(
-    "first", [pytest.param("old", marks=pytest.mark.extended), pytest.param("new", marks=pytest.mark.slow)]
-)
-async def test_our_node_and_one_of_the_release_train_one_run(nodes: Nodes, key: Path, first: str) -> None:
-    gate, started = nodes.folder / "both-train", dict[str, NodeProcess]()
-    for name in sorted(("old", "new"), key=lambda name: name != first):
-        seeds = [(await node.up()).self_member.address for node in started.values()]
-        words = f"--slow-until={gate}", "--step-s=0.01"
-        node = started[name] = start(nodes, name, key, *words, released=name == "old", seeds=seeds)
+@pytest.mark.slow
+async def test_a_node_that_joins_the_stored_run_counts_its_own_steps_too(nodes: Nodes, key: Path) -> None:
+    shutil.copytree(STORED / "stopped", nodes.folder / "a")
+    gate, started = nodes.folder / "both-train", list[NodeProcess]()
+    for name in "ab":
+        seeds = [(await node.up()).self_member.address for node in started]
+        started.append(node := start(nodes, name, key, f"--slow-until={gate}", "--step-s=0.01", seeds=seeds))
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
-    missing = set(json.loads((STORED / "pages.json").read_text()))
-    address = (await started["new"].training()).http_address
-    async with patiently(PATIENCE_S):
-        while missing := missing - set(await pages(address)):  # some keys appear only after an exchange
-            await asyncio.sleep(POLL_EVERY_S)  # until the next check
     gate.touch()
-    assert [await end_of(node) for node in started.values()] == [0, 0], "\n".join(n.text() for n in started.values())
-    old, new = (read_tensors(nodes.folder / name / MODEL_FILE)["weight"] for name in ("old", "new"))
-    assert np.linalg.norm(old - new) <= TOLERANCE * np.linalg.norm(old)
-    assert read_run(nodes.folder / "new").state.follows_counters == (first == "new")
-    assert first == "new" or counts_its_own_steps(started["new"])
+    assert [await end_of(node) for node in started] == [0, 0], "\n".join(node.text() for node in started)
+    assert not read_run(nodes.folder / "b").state.follows_counters
+    assert counts_its_own_steps(started[1])

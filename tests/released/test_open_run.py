@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -21,7 +20,7 @@ STEPS = 30
 """Steps after which each script ends."""
 
 
-def start(nodes: Nodes, name: str, *arguments: str, released: bool, seeds: Sequence[str] = ()) -> NodeProcess:
+def start(nodes: Nodes, name: str, *, released: bool) -> NodeProcess:
     program = released_program(COMMIT)
     script = [str(program / TRAINER)] if released else trainer()
     return nodes.start(
@@ -29,8 +28,7 @@ def start(nodes: Nodes, name: str, *arguments: str, released: bool, seeds: Seque
         f"--samples={10 * STEPS * BATCH}",
         f"--output={nodes.folder / 'outputs' / name}",
         "--cold-start-timeout=1",
-        script=[*script, f"--max-steps={STEPS}", *arguments],
-        seeds=seeds,
+        script=[*script, f"--max-steps={STEPS}"],
         environment={"PYTHONPATH": f"{program}:{TESTS}"} if released else {},
     )
 
@@ -45,18 +43,3 @@ async def test_a_run_that_the_release_has_finished_early_stays_finished(nodes: N
     await again.ended()
     assert f"(trained on {STEPS * BATCH} samples)" in again.text()
     assert model_steps(nodes, "a") == STEPS
-
-
-async def test_a_node_of_the_release_trains_on_once_our_node_has_continued_the_run(nodes: Nodes) -> None:
-    gate = nodes.folder / "both-train"
-    for job in (1, 2):
-        new = start(nodes, "new", f"--start-when={gate}", released=False)
-        await new.says("training starts")
-        old = start(nodes, "old", f"--start-when={gate}", released=True, seeds=[(await new.up()).self_member.address])
-        await old.says("training starts")
-        await new.wait_for(lambda status: len(status.members) == 2, "both being there")
-        gate.touch()
-        assert [await new.ended(), await old.ended()] == [0, 0]
-        assert "The run stays open" in new.text()
-        assert model_steps(nodes, "new") == model_steps(nodes, "old") == 2 * STEPS * job
-        gate.unlink()
