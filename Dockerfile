@@ -83,7 +83,7 @@ ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64
 USER 10001:10001
 WORKDIR /runs
 VOLUME ["/runs"]
-EXPOSE 7400 7900 8400
+EXPOSE 7400 8400
 STOPSIGNAL SIGTERM
 
 # The HTTP server's default port is 8400; ADPSGD_HTTP is followed where it is set (0.0.0.0 reaches this container). No

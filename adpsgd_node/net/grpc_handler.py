@@ -128,7 +128,7 @@ class HandlerSet:
                 await context.abort(grpc.StatusCode.ABORTED, text)
             try:
                 await self._serve(handler, method, context, self._pooled_server.stream(connection, opened_at))
-                while await self._pooled_server.another_stream(connection, offer):
+                while await self._pooled_server.another_stream(connection):
                     await self._serve(handler, method, context, self._pooled_server.stream(connection, opened_at))
             finally:
                 connection.cancel()

@@ -19,16 +19,13 @@ from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.pool import (
     BULK_KEY,
-    MORE_KEY,
-    REUSE,
-    SAME_PORT_KEY,
     SEAL_KEY,
     BulkCallerStream,
     ConnectionPool,
     PooledConnection,
     metadata_value,
 )
-from adpsgd_node.net.bulk.secret import SALT_BYTES, ask_for_secret, read_secret
+from adpsgd_node.net.bulk.secret import SALT_BYTES, read_secret
 from adpsgd_node.net.bulk.striped_socket import BulkConnection
 from adpsgd_node.net.channel import ChannelCache, LinkConfig, server_options
 from adpsgd_node.net.credentials import Credentials, split_address
@@ -52,15 +49,11 @@ from adpsgd_node.wire import limits
 
 _log = logging.getLogger(__name__)
 
-BULK_PORT_OFFSET = 500
-"""Distance from the port of `--listen` up to the second port, at which nodes of version 0.3.0 or earlier open their
-bulk connections. If that port is taken, any free one is used."""
-LAST_PORT = 65535
 _NAMED_OTHERWISE = ("Hostname Verification", "is not in peer certificate")
 """Parts of gRPC's error for a certificate without the expected name; the second is from older versions, such as
 1.64."""
 OFFER_S = 10.0
-"""Time for a peer to answer with its port for bulk connections, in seconds."""
+"""Time for a peer to answer with its tickets for bulk connections, in seconds."""
 
 _EXPLAINED = frozenset({Method.JOIN, Method.OFFER, Method.DIAL_BACK, Method.NAME})
 """Calls with which a node or a CLI command contacts a run. If one fails, the cause is examined for the user."""
@@ -80,9 +73,9 @@ class GrpcTransport(Transport):
         self._credentials.check(listen)
         self._config = config or LinkConfig()
         self._channels = ChannelCache(self._credentials, self._config)
-        self._listener = BulkListener(self._credentials)
+        self._listener = BulkListener(must_seal=self._credentials.secure)
         self._shared_port = SharedPort(self._config, self._listener.adopt)
-        self._dialer = BulkDialer(self._credentials)
+        self._dialer = BulkDialer()
         self._pool = ConnectionPool()
         self._streams = weakref.WeakSet[CallerStream]()
         self._meter = LinkMeter()
@@ -95,7 +88,7 @@ class GrpcTransport(Transport):
     async def serve(
         self, unary: Mapping[Method, UnaryHandler], streams: Mapping[StreamMethod, StreamHandler]
     ) -> Address:
-        """Start the gRPC server, listen, and if there are streams, open the second port; return the address."""
+        """Start the gRPC server, and listen. Returns the address."""
         assert self._server is None, "serve was called twice"
         handlers = HandlerSet(
             unary,
@@ -122,9 +115,6 @@ class GrpcTransport(Transport):
         self._shared_port.private_port = self._credentials.bind(server, Address(f"{PRIVATE_HOST}:0"))
         await server.start()
         self._server, self._handlers = server, handlers
-        if streams:
-            second_port = port + BULK_PORT_OFFSET if 0 < port <= LAST_PORT - BULK_PORT_OFFSET else 0
-            self._listener.start(self._listen, second_port)
         return Address(f"{self._listen.rpartition(':')[0]}:{self._port}")
 
     def arrivals(self) -> Arrivals:
@@ -184,14 +174,14 @@ class GrpcTransport(Transport):
         return await self._open(peer, method, connections=self._meter.begin(peer) if bulk else 1)
 
     async def _open(self, peer: Address, method: StreamMethod, *, connections: int) -> Stream:
-        """Open a stream on a pooled connection of so many sockets, if the peer offers one and its port answers.
+        """Open a stream on a pooled connection of so many sockets, if the peer offers one and it gets through.
 
-        Otherwise, and with 0 connections, gRPC carries it. An earlier release opens one connection at most.
+        Otherwise, and with 0 connections, gRPC carries it.
         """
         kind = self._credentials.current(), self._channels.expected_name(peer), connections
         name = f"{method.value} to {peer}"
         if connections and (idle_pooled := self._pool.take(peer, method, kind)) is not None:
-            return self._stream_on(idle_pooled, peer, method, name, reusable=True)
+            return self._stream_on(idle_pooled, peer, method, name)
         self._check_listener(peer)
         channel = await self._channels.acquire(peer)
         salt = secrets.token_bytes(SALT_BYTES) if self._credentials.secure and connections else b""
@@ -223,49 +213,40 @@ class GrpcTransport(Transport):
         except RPC_FAILURES:
             return plain  # the first use of the stream reports what is wrong
         offer = metadata_value(answer, BULK_KEY)
-        if offer is None:  # the peer is an earlier release, or has no port for bulk connections
+        if offer is None:  # the peer has refused the call, or offers no bulk connection
             return plain
-        more = (metadata_value(answer, MORE_KEY) or "").split()[: connections - 1]
-        secret = metadata_value(answer, SEAL_KEY) if self._credentials.secure else None
+        tickets = offer.split()[:connections]
         try:
-            connection = await self._connect(peer, offer, more, secret or "", salt)
+            connection = await self._connect(peer, tickets, metadata_value(answer, SEAL_KEY) or "", salt)
         except asyncio.CancelledError:
             call.cancel()
             raise
         if connection is None:
             call.cancel()
-            return await self._open(peer, method, connections=1 if more else 0)
+            return await self._open(peer, method, connections=1 if len(tickets) > 1 else 0)
         pooled = PooledConnection(call, connection, kind)
         self._pool.register(pooled)
-        return self._stream_on(pooled, peer, method, name, reusable=offer.endswith(REUSE))
+        return self._stream_on(pooled, peer, method, name)
 
-    async def _connect(
-        self, peer: Address, offer: str, more: list[str], secret: str, salt: bytes
-    ) -> BulkConnection | None:
-        """Open the bulk connections that a peer has offered. Returns None if that fails.
+    async def _connect(self, peer: Address, tickets: list[str], answer: str, salt: bytes) -> BulkConnection | None:
+        """Open the bulk connections that a peer has offered. Returns None if that fails, or the offer is malformed.
 
-        more: the tickets of all connections but the first. secret: seals the connections; empty: they use TLS.
+        answer: the peer's part of the secret. salt: this node's part; empty without TLS.
         """
         try:
-            port, ticket, *_ = offer.split()
-            tickets = [bytes.fromhex(each) for each in (ticket, *more)]
-            name = self._channels.expected_name(peer)
-            return await self._dialer.connect(peer, int(port), tickets, name, secret=read_secret(secret, salt))
-        except ValueError:  # an offer that this release does not understand: gRPC carries the stream
+            secret = read_secret(answer, salt) if salt else b""
+            decoded = [bytes.fromhex(ticket) for ticket in tickets]
+        except ValueError:
             return None
+        return await self._dialer.connect(peer, decoded, secret=secret) if decoded else None
 
-    def _stream_on(
-        self, pooled: PooledConnection, peer: Address, method: StreamMethod, name: str, *, reusable: bool
-    ) -> Stream:
-        """Return the next stream on a pooled connection. Its end is measured, and makes a reusable one idle."""
+    def _stream_on(self, pooled: PooledConnection, peer: Address, method: StreamMethod, name: str) -> Stream:
+        """Return the next stream on a pooled connection. Its end is measured, and makes the connection idle."""
         measured = self._meter.measure(peer, pooled.connection)
 
         def ended() -> None:
             measured()
-            if reusable:
-                self._pool.keep(peer, method, pooled)
-            else:
-                pooled.connection.cancel()
+            self._pool.keep(peer, method, pooled)
 
         return BulkCallerStream(pooled, name, ended)
 
@@ -311,5 +292,5 @@ def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...] | No
     """Return the metadata with which a caller asks for so many bulk connections. salt: empty without TLS."""
     if not connections:
         return None
-    more = ((MORE_KEY, str(connections - 1)),) if connections > 1 else ()
-    return (BULK_KEY, REUSE), (SAME_PORT_KEY, "1"), *more, *(((SEAL_KEY, ask_for_secret(salt)),) if salt else ())
+    count = BULK_KEY, str(connections)
+    return (count, (SEAL_KEY, salt.hex())) if salt else (count,)

@@ -17,8 +17,8 @@ from typing import cast
 
 from adpsgd_node.core.joining.mismatch import too_long
 from adpsgd_node.errors import StreamBrokenError
-from adpsgd_node.net.bulk.context import client_context, server_context
 from adpsgd_node.net.credentials import Credentials
+from adpsgd_node.net.tls.context import client_context, server_context
 from adpsgd_node.net.transport import Message, Stream
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 from adpsgd_node.wire.relay import decode_relay_data, encode_relay_data

@@ -168,15 +168,11 @@ class Cluster:
 
 def free_ports(count: int) -> list[int]:
     """Return free ports. Raises `BindError` when there are too few."""
-    from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET  # late: imports gRPC
-
     found: list[int] = []
     with contextlib.ExitStack() as held:
         for port in random.sample(range(FIRST_PORT, LAST_PORT + 1), MAX_PORT_TRIES):
             if len(found) == count:
                 return found
-            if any(abs(port - other) == BULK_PORT_OFFSET for other in found):
-                continue  # a node at the lower port would take the higher one as its second port
             candidate = held.enter_context(socket.socket())
             try:
                 candidate.bind((HOST, port))

@@ -67,8 +67,6 @@ spec:
           ports:
             - name: grpc
               containerPort: 7400
-            - name: bulk
-              containerPort: 7900
             - name: http
               containerPort: 8400
           # Until the first answer. The script and its torch come later: that is what readiness waits for.

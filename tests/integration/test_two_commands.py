@@ -197,7 +197,7 @@ def test_a_node_that_loses_its_open_port_averages_on(nodes: Nodes, hosts: Namesp
     until(lambda: first.ask("invite"), first)
     running.append(second.start(first.ask("invite").strip()))
     until(lambda: exchanges(second), *machines)
-    hidden, rule = machines[closed], ["INPUT", "-i", "eth0", "-p", "tcp", "--dport", "7400:7900", "-j", "DROP"]
+    hidden, rule = machines[closed], ["INPUT", "-i", "eth0", "-p", "tcp", "--dport", "7400", "-j", "DROP"]
     for change, outbound_only in (("-A", True), ("-D", False)):
         subprocess.run(hosts.command(closed, ["iptables", "-w", change, *rule]), check=True)
         until(lambda wanted=outbound_only: hidden.status().get("outbound_only") == wanted, *machines)

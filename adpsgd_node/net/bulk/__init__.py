@@ -8,8 +8,7 @@ over these *bulk connections*. The gRPC call reports errors and, with TLS, authe
 - `pool` (the caller's side) and `pooled_server` (the other side) reuse the connections for one stream after another.
 - `message_socket` sends whole messages over one connection, and `striped_socket` spreads them over several.
 - `connection_count` chooses how many connections a peer needs, from what `link_meter` has measured.
-- `seal` encrypts whole messages with the `secret` that the gRPC call has carried, which is faster than TLS. `context`
-  sets up TLS for connections that are not sealed.
+- `seal` encrypts whole messages with the `secret` that the gRPC call has carried, which is faster than TLS.
 
 If bulk connections to a peer do not get through, its streams use gRPC.
 """

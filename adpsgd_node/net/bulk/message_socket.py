@@ -4,8 +4,8 @@
     message = length (4 bytes, little-endian, below 2^32 - 1) data
     end     = ff ff ff ff
 
-With TLS the same bytes are encrypted. Sealed messages (`seal`) are encrypted one by one, and their lengths stay
-readable; a tag follows each, and the end. One connection carries one stream after another.
+Sealed messages (`seal`) are encrypted one by one, and their lengths stay readable; a tag follows each, and the end.
+One connection carries one stream after another.
 """
 
 from __future__ import annotations
@@ -14,11 +14,9 @@ import asyncio
 import contextlib
 import math
 import socket
-import ssl
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import numpy as np
 
@@ -42,19 +40,15 @@ _IN_A_ROW_BYTES = 1 << 16
 """Bytes received in a row after which other tasks get a turn, even if more data is available."""
 _MESSAGE_COST_BYTES = 1 << 12
 """Fixed cost of receiving a message, counted as this many bytes."""
-_ENCRYPTED_BYTES = 1 << 18
-"""Most bytes that TLS encrypts without waiting, as this blocks the event loop."""
 _THREADED_BYTES = 1 << 18
 """Least size of a message for a thread: with smaller ones, the switch costs more than it saves."""
-_RECORD_BYTES = 1 << 14
-"""Most bytes in one TLS record (RFC 8446, section 5.1), and so the most that TLS may have read ahead."""
 
 
 class MessageSocket:
     """One end of a connection for messages; at most one task sends and one receives."""
 
     def __init__(self, connection: socket.socket, name: str) -> None:
-        """Take ownership of a connected socket. An `SSLSocket` needs `handshake` before anything else."""
+        """Take ownership of a connected socket."""
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.broken = False
@@ -65,10 +59,6 @@ class MessageSocket:
         self._fd = connection.fileno()
         """Passed to the event loop instead of the socket: for a socket it does not know yet, the loop would format a
         costly error text."""
-        self.uses_tls = isinstance(connection, ssl.SSLSocket)
-        self._read: Callable[[memoryview], int] = connection.recv_into
-        if isinstance(connection, ssl.SSLSocket):
-            self._read = partial(_read_record, connection)
         self._sealing: Seal | None = None
         """Seals what is sent; None: messages are not sealed."""
         self._opening: Seal | None = None
@@ -140,15 +130,8 @@ class MessageSocket:
     async def next_stream(self) -> bool:
         """Wait until the peer begins another stream. Returns False if the connection is closed instead."""
         self.begin()
-        if not (isinstance(self._connection, ssl.SSLSocket) and self._connection.pending()):
-            await self._wait_until_ready(writes=False, least_bytes=1)
+        await self._wait_until_ready(writes=False)
         return not self.broken and self._peek() != b""
-
-    async def handshake(self) -> None:
-        """Complete the TLS handshake, if the connection uses TLS. Raises `StreamBrokenError`."""
-        connection = self._connection
-        if isinstance(connection, ssl.SSLSocket):
-            await self._retry_until_ready(lambda _: connection.do_handshake(), None, writes=True)
 
     def seal(self, secret: bytes, ticket: bytes, *, is_caller: bool) -> None:
         """Seal all further messages in both directions. The peer must do the same after the same message."""
@@ -161,7 +144,7 @@ class MessageSocket:
     async def send(self, message: Message) -> None:
         """Send one message; waits while the peer does not read. Raises `StreamBrokenError`."""
         header, message = await self._in_thread(len(message), self._encode, message)
-        if self.uses_tls or self._unsent:
+        if self._unsent:
             await self._send(memoryview(header))
             await self._send(memoryview(message))
             return
@@ -202,7 +185,7 @@ class MessageSocket:
         self._is_last_stream = self.end_now() and not self._unsent
         if self._is_last_stream:
             with contextlib.suppress(OSError):  # the peer is gone already
-                socket.socket.shutdown(self._connection, socket.SHUT_WR)  # on the TCP level: TLS can still read
+                self._connection.shutdown(socket.SHUT_WR)
         else:
             self._connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         return self._sent_end
@@ -284,39 +267,33 @@ class MessageSocket:
             before, self._unsent = self._unsent, memoryview(b"")
             await self._send(before)
         while left:
-            left = await self._retry_until_ready(self._send_some, left, writes=True)
-
-    def _send_some(self, left: memoryview) -> memoryview:
-        """Send as much as the socket accepts, with TLS record by record. Returns the rest.
-
-        If the socket accepts nothing, raises what `socket.send` raises.
-        """
-        before = len(left)
-        try:
-            while left:
+            if self.broken:
+                raise self._failure("the connection is closed")
+            try:
                 left = left[self._connection.send(left) :]
-        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
-            if len(left) == before:
-                raise
-        return left
+            except BlockingIOError:
+                await self._wait_until_ready(writes=True)
+            except OSError as error:
+                raise self._failure(str(error)) from error
 
     def _send_in_background(self, *messages: Message | None) -> bool:
         """Send what the socket accepts at once, and the rest in the background. Returns False if it accepts nothing.
 
         None among the messages ends the stream.
         """
-        most_bytes = _THREADED_BYTES if self._threads else _ENCRYPTED_BYTES if self.uses_tls else math.inf
+        most_bytes = _THREADED_BYTES if self._threads else math.inf
         if self._unsent or self.broken or len(messages[0] or b"") > most_bytes:
             return False
         parts = [part for message in messages for part in self._encode(message)]
         whole_bytes = sum(map(len, parts))
         try:
-            sent = self._connection.send(b"".join(parts)) if self.uses_tls else self._connection.sendmsg(parts)
-        except OSError as error:
-            encrypted = isinstance(error, BlockingIOError if self._sealing else ssl.SSLWantWriteError)
-            if not encrypted:
+            sent = self._connection.sendmsg(parts)
+        except BlockingIOError:
+            if self._sealing is None:
                 return False
-            sent = 0  # part of it may be encrypted already, so it must be sent before anything else
+            sent = 0  # the message has used up its nonce, so it must be sent before anything else
+        except OSError:
+            return False
         if sent < whole_bytes:
             self._unsent = memoryview(b"".join(parts))[sent:]
             self._loop.add_writer(self._fd, self._send_rest)
@@ -325,8 +302,8 @@ class MessageSocket:
     def _send_rest(self) -> None:
         """Send more of `_unsent`. The event loop calls this when the socket is writable."""
         try:
-            self._unsent = self._send_some(self._unsent)
-        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+            self._unsent = self._unsent[self._connection.send(self._unsent) :]
+        except BlockingIOError:
             return
         except OSError:
             self.cancel()
@@ -342,8 +319,8 @@ class MessageSocket:
         while True:
             while self._missing:
                 try:
-                    count = self._read(self._missing)
-                except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                    count = self._connection.recv_into(self._missing)
+                except BlockingIOError:
                     return False
                 if not count:
                     raise ConnectionResetError(_CLOSED)
@@ -371,14 +348,16 @@ class MessageSocket:
 
     def _watch_readable(self) -> None:
         """Register `_on_readable` with the event loop, to be called once enough data has arrived."""
-        ahead = _RECORD_BYTES if self.uses_tls else 0
-        least_bytes = max(1, min(len(self._missing) - ahead, _WAKE_BYTES))
-        if least_bytes != self._least_bytes:
-            self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least_bytes)
-            self._least_bytes = least_bytes
+        self._wake_after(max(1, min(len(self._missing), _WAKE_BYTES)))
         if not self._watched:
             self._watched = True
             self._loop.add_reader(self._fd, self._on_readable)
+
+    def _wake_after(self, least_bytes: int) -> None:
+        """Make the socket count as readable only once so many bytes have arrived."""
+        if least_bytes != self._least_bytes:
+            self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least_bytes)
+            self._least_bytes = least_bytes
 
     def _on_readable(self) -> None:
         """Read available data for the waiting receiver, and wake it once a message is complete."""
@@ -395,31 +374,15 @@ class MessageSocket:
         except OSError as error:
             receiver.set_exception(error)
 
-    async def _retry_until_ready(
-        self, operation: Callable[[Any], Any], argument: object, *, writes: bool = False, least_bytes: int = 1
-    ) -> Any:
-        """Perform an operation on the socket as soon as it does not block. Returns its result."""
-        while not self.broken:
-            try:
-                return operation(argument)
-            except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError) as error:
-                writes_now = writes if isinstance(error, BlockingIOError) else isinstance(error, ssl.SSLWantWriteError)
-            except OSError as error:
-                raise self._failure(str(error)) from error
-            await self._wait_until_ready(writes=writes_now, least_bytes=least_bytes)
-        raise self._failure("the connection is closed")
-
-    async def _wait_until_ready(self, *, writes: bool, least_bytes: int) -> None:
-        """Wait until the socket accepts data, or until `least_bytes` bytes have arrived."""
+    async def _wait_until_ready(self, *, writes: bool) -> None:
+        """Wait until the socket accepts data, or until data has arrived."""
         loop, fd = self._loop, self._fd
         waiting = loop.create_future()
         self._waiting.add(waiting)
         if writes:
             loop.add_writer(fd, _wake, waiting)
         else:
-            if least_bytes != self._least_bytes:
-                self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least_bytes)
-                self._least_bytes = least_bytes
+            self._wake_after(1)
             self._watched = False
             loop.add_reader(fd, _wake, waiting)
         try:
@@ -433,9 +396,9 @@ class MessageSocket:
                 (loop.remove_writer if writes else loop.remove_reader)(fd)
 
     def _peek(self) -> bytes | None:
-        """Return the next byte beneath TLS without consuming it; None: none arrived yet; empty: closed."""
+        """Return the next byte without consuming it; None: none arrived yet; empty: closed."""
         try:
-            return socket.socket.recv(self._connection, 1, socket.MSG_PEEK)
+            return self._connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return None
         except OSError:
@@ -445,11 +408,6 @@ class MessageSocket:
         """Close the connection, and return the error to raise."""
         self.cancel()
         return StreamBrokenError(f"the connection was interrupted ({self.name}: {why})")
-
-
-def _read_record(connection: ssl.SSLSocket, target: memoryview) -> int:
-    """Read into `target` as `recv_into` does, but one TLS record at most."""
-    return connection.read(len(target), target)  # type: ignore[return-value]
 
 
 def _wake(waiting: asyncio.Future[None]) -> None:

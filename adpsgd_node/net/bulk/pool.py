@@ -30,19 +30,10 @@ from adpsgd_node.recent import RecentDict
 from adpsgd_node.wire.limits import MAX_MESSAGE_BYTES
 
 BULK_KEY = "adpsgd-bulk"
-"""Metadata key with which a caller asks for a bulk connection, and the answer gives port and ticket (hexadecimal)."""
-REUSE = "again"
-"""Value of the caller's metadata, and last word of the answer's, if the connection may carry further streams without a
-gRPC call of their own."""
-SAME_PORT_KEY = "adpsgd-bulk-same-port"
-"""Metadata key with which a caller says that it can connect to the address that it has called. The answer then gives
-port 0. Earlier releases ignore the key, and give their second port."""
-MORE_KEY = "adpsgd-bulk-more"
-"""Metadata key with which a caller asks for further connections of the same pooled connection, by their number, and the
-answer gives their tickets. Earlier releases ignore it."""
+"""Metadata key with which a caller asks for a number of bulk connections, and the answer gives their tickets."""
 SEAL_KEY = "adpsgd-bulk-seal"
-"""Metadata key with which a caller asks to seal the messages of the pooled connection (`net.bulk.seal`), and the answer
-gives the secret (`net.bulk.secret`). Both only over TLS. Earlier releases ignore it and use TLS on the connections."""
+"""Metadata key with which the two ends agree on the secret (`net.bulk.secret`) that seals the messages of the pooled
+connection (`net.bulk.seal`). It is used over TLS only."""
 
 PoolKey = tuple[Certificates | None, str, int]
 """What a pooled connection was opened with: the certificates, the name of the node that must answer (empty: any), and
@@ -53,7 +44,8 @@ Metadata = Iterable[tuple[str, str | bytes]]
 IDLE_S = 10.0
 """Seconds after which the caller closes an idle pooled connection, well before the peer does."""
 AGE_S = 10.0
-"""Seconds for which a pooled connection takes new streams: earlier releases close one after 15 s, without notice."""
+"""Seconds for which a pooled connection takes new streams. The peer closes one after 15 s, and a proxy in between may
+pass that on too late for the next stream."""
 MAX_IDLE = 16
 
 VERDICT_S = 1.0

@@ -12,15 +12,7 @@ from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk.connection_count import MAX_CONNECTIONS
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import (
-    BULK_KEY,
-    MORE_KEY,
-    REUSE,
-    SAME_PORT_KEY,
-    SEAL_KEY,
-    BulkAnswerStream,
-    metadata_value,
-)
+from adpsgd_node.net.bulk.pool import BULK_KEY, SEAL_KEY, BulkAnswerStream, metadata_value
 from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.bulk.striped_socket import BulkConnection, join_connections
 from adpsgd_node.net.transport import HANDSHAKE_S
@@ -47,21 +39,23 @@ class PooledServer:
     def offer(self, context: grpc.aio.ServicerContext) -> tuple[Metadata, list[asyncio.Future[MessageSocket]]]:
         """Return the metadata that offers a pooled connection, and the futures that will hold its connections.
 
-        Both are empty if the caller did not ask for a pooled connection, or if this node has no port for it.
+        Both are empty unless the caller has asked for a pooled connection, and over TLS also for its secret.
         """
         question = context.invocation_metadata()
-        asked = metadata_value(question, BULK_KEY)
-        same_port = metadata_value(question, SAME_PORT_KEY) is not None
-        if asked is None or self._listener is None or not (same_port or self._listener.port):
+        count = _read_count(metadata_value(question, BULK_KEY))
+        if not count or self._listener is None:
             return (), []
-        more = 0 if self._listener.crowded else _read_more(metadata_value(question, MORE_KEY))
-        seal = metadata_value(question, SEAL_KEY)
-        secret, answer = issue_secret(seal) if seal is not None and self._listener.may_seal else (b"", "")
-        issued = [self._listener.issue_ticket(secret) for _ in range(1 + more)]
-        (first, *others), coming = [ticket.hex() for ticket, _ in issued], [future for _, future in issued]
-        offer = f"{0 if same_port else self._listener.port} {first}" + (f" {REUSE}" if asked == REUSE else "")
-        further = (MORE_KEY, " ".join(others)), (SEAL_KEY, answer)
-        return ((BULK_KEY, offer), *(each for each in further if each[1])), coming
+        secret = b""
+        sealing: Metadata = ()
+        if self._listener.must_seal:
+            try:
+                secret, answer = issue_secret(metadata_value(question, SEAL_KEY) or "")
+            except ValueError:
+                return (), []
+            sealing = ((SEAL_KEY, answer),)
+        issued = [self._listener.issue_ticket(secret) for _ in range(1 if self._listener.crowded else count)]
+        tickets = " ".join(ticket.hex() for ticket, _ in issued)
+        return ((BULK_KEY, tickets), *sealing), [future for _, future in issued]
 
     async def wait_for_connection(self, coming: Sequence[asyncio.Future[MessageSocket]]) -> BulkConnection:
         """Wait for the connections of an offered pooled connection. Raises `TimeoutError`."""
@@ -71,7 +65,7 @@ class PooledServer:
         """Return the answering end of the next stream on a pooled connection. opened_at: when that was opened."""
         return BulkAnswerStream(connection, last=lambda: self._closed or time.monotonic() > opened_at + AGE_S)
 
-    async def another_stream(self, connection: BulkConnection, offer: Metadata) -> bool:
+    async def another_stream(self, connection: BulkConnection) -> bool:
         """Wait until the caller begins another stream on the pooled connection. Returns False if there will be none.
 
         A pooled connection in use is closed only at the end of a stream. Otherwise its caller could begin another one
@@ -82,7 +76,7 @@ class PooledServer:
             if not connection.stream_ended:
                 async with asyncio.timeout(REST_S):
                     await connection.read_rest(MAX_MESSAGE_BYTES)
-            if self._closed or connection.is_last_stream or not offer[0][1].endswith(REUSE):
+            if self._closed or connection.is_last_stream:
                 return False
             async with asyncio.timeout(IDLE_S):
                 return await connection.next_stream()
@@ -98,6 +92,6 @@ class PooledServer:
             connection.cancel()
 
 
-def _read_more(asked: str | None) -> int:
-    """Return how many further connections a caller gets that asks with this text; 0 if it is no number."""
-    return min(int(asked), MAX_CONNECTIONS - 1) if asked and asked.isdecimal() and len(asked) < 4 else 0
+def _read_count(asked: str | None) -> int:
+    """Return how many connections a caller gets that asks with this text; 0 if it is no number."""
+    return min(int(asked), MAX_CONNECTIONS) if asked and asked.isdecimal() and len(asked) < 4 else 0

@@ -54,7 +54,7 @@ class Seal:
     """Seals the messages of one direction of a connection, or opens them at its other end."""
 
     def __init__(self, secret: bytes, ticket: bytes, *, from_caller: bool) -> None:
-        """secret: of the pooled connection, of either version. ticket: of the socket. from_caller: the direction."""
+        """secret: of the pooled connection. ticket: of the socket. from_caller: the direction."""
         self._secret, self._salt = secret[:SECRET_BYTES], secret[SECRET_BYTES:]
         self._lock = threading.Lock()
         self._info = b"adpsgd bulk" + ticket + bytes([from_caller])
@@ -87,8 +87,8 @@ class Seal:
             generation, place = divmod(self._messages, MESSAGES_PER_KEY)
             if not place:
                 info, length = self._info + generation.to_bytes(8, "little"), _KEY_BYTES + _NONCE_BYTES
-                derived = HKDF(SHA256(), length, salt=self._salt or None, info=info).derive(self._secret)
+                derived = HKDF(SHA256(), length, salt=self._salt, info=info).derive(self._secret)
                 self._cipher = AESGCM(derived[:_KEY_BYTES])
-                self._offset = int.from_bytes(derived[_KEY_BYTES:], "little") if self._salt else 0
+                self._offset = int.from_bytes(derived[_KEY_BYTES:], "little")
             self._messages += 1
             return self._cipher, (place ^ self._offset).to_bytes(_NONCE_BYTES, "little")

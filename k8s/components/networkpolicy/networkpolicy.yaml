@@ -20,8 +20,6 @@ spec:
       ports:
         - protocol: TCP
           port: 7400
-        - protocol: TCP
-          port: 7900
     - from:
         - namespaceSelector:
             matchLabels:

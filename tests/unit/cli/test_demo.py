@@ -28,7 +28,6 @@ from adpsgd_cli.demo.view import View, table
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.errors import AdpsgdError, BindError
 from adpsgd_node.ids import NodeId
-from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET
 from adpsgd_node.wire.admin import Status
 from support.status import example_status
 from support.stored_tensors import StoredTensor, write_model
@@ -95,11 +94,6 @@ def test_free_ports_are_distinct_and_free() -> None:
     for port in ports:
         with socket.socket() as listener:
             listener.bind(("127.0.0.1", port))
-
-
-def test_no_free_port_is_the_second_port_of_another() -> None:
-    ports = set(free_ports(400))
-    assert not ports & {port + BULK_PORT_OFFSET for port in ports}
 
 
 @pytest.mark.parametrize("codes", [[BindError.exit_code, 0], [BindError.exit_code] * MAX_STARTS, [1]])

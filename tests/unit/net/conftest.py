@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -12,8 +13,10 @@ import pytest
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
+from adpsgd_node.net.channel import LinkConfig
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.grpc_transport import GrpcTransport
+from adpsgd_node.net.shared_port import SharedPort
 from support.authority import key_file, keyed
 from support.transport_cluster import MakeTransport
 
@@ -37,17 +40,18 @@ def key(tmp_path: Path) -> Credentials:
 
 
 @pytest.fixture
-async def listen() -> AsyncIterator[Callable[[Credentials], BulkListener]]:
-    made: list[BulkListener] = []
+async def listen() -> AsyncIterator[Callable[..., tuple[BulkListener, Address]]]:
+    """Give a function that opens a port, and returns the listener for its bulk connections and its address."""
+    async with contextlib.AsyncExitStack() as stack:
 
-    def start(credentials: Credentials) -> BulkListener:
-        made.append(BulkListener(credentials))
-        made[-1].start(Address("127.0.0.1:0"), 0)
-        return made[-1]
+        def start(*, must_seal: bool) -> tuple[BulkListener, Address]:
+            listener = BulkListener(must_seal=must_seal)
+            port = SharedPort(LinkConfig(), listener.adopt)
+            stack.push_async_callback(listener.close)
+            stack.push_async_callback(port.close)
+            return listener, Address(f"127.0.0.1:{port.listen('127.0.0.1', 0)}")
 
-    yield start
-    for each in made:
-        await each.close()
+        yield start
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from adpsgd_node.errors import (
 )
 from adpsgd_node.ids import Address
 from adpsgd_node.net.bulk import pooled_server
-from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE
+from adpsgd_node.net.bulk.pool import BULK_KEY
 from adpsgd_node.net.channel import MAX_SILENT_CALLS, LinkConfig
 from adpsgd_node.net.credentials import Credentials, split_address
-from adpsgd_node.net.grpc_transport import BULK_PORT_OFFSET, GrpcTransport
+from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import Method, StreamMethod
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.chunk import encode_chunk
@@ -164,7 +164,7 @@ async def test_a_caller_that_does_not_open_its_bulk_connection_gets_an_error_of_
     """Any other error would make gRPC print a traceback if the caller has gone meanwhile."""
     monkeypatch.setattr(pooled_server, "HANDSHAKE_S", 0.1)
     async with grpc.aio.insecure_channel(peer) as channel:
-        stream = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, REUSE),))
+        stream = channel.stream_stream(StreamMethod.EXCHANGE.value)(metadata=((BULK_KEY, "1"),))
         assert await within(stream.code()) is grpc.StatusCode.ABORTED
         assert "did not open the connection" in await stream.details()
 
@@ -219,12 +219,3 @@ async def test_a_port_that_is_taken_is_told_from_a_host_that_is_not_here() -> No
     assert "1000 above" in str(taken.value)
     with pytest.raises(BindError, match=r"203\.0\.113\.9:0.*no such address.*--listen"):
         await GrpcTransport(Address("203.0.113.9:0"), credentials=Credentials(insecure=True)).serve({}, {})
-
-
-async def test_a_node_whose_second_port_is_taken_offers_earlier_versions_another() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as beside:
-        taken = beside.getsockname()[1]
-        transport = GrpcTransport(Address(f"127.0.0.1:{taken - BULK_PORT_OFFSET}"))
-        await transport.serve({}, {StreamMethod.EXCHANGE: echo})
-        await transport.close(grace_s=0.0)
-    assert transport._listener.port not in (0, taken)

@@ -13,7 +13,6 @@ import pytest
 
 from adpsgd_node.errors import HandshakeError, RemoteError, StreamBrokenError
 from adpsgd_node.ids import Address
-from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk.pool import BulkCallerStream
 from adpsgd_node.net.channel import LinkConfig
 from adpsgd_node.net.credentials import Credentials
@@ -59,14 +58,6 @@ async def test_bulk_connections_go_to_the_address_that_was_dialed(transport: Mak
         await stream.send(b"model")
         assert await within(stream.receive()) == b"model"
         assert len(ports) == 2, "gRPC's connection, and the bulk one"
-
-
-async def test_a_caller_of_an_earlier_version_gets_the_second_port(transport: MakeTransport, monkeypatch) -> None:
-    monkeypatch.setattr(grpc_transport, "SAME_PORT_KEY", "unknown")
-    async with mapped(await transport().serve({}, {StreamMethod.EXCHANGE: echo}), "127.0.0.1") as (outside, ports):
-        stream = await within(transport().open(outside, StreamMethod.EXCHANGE, bulk=True))
-        assert isinstance(stream, BulkCallerStream)
-        assert len(ports) == 1
 
 
 async def test_a_handler_sees_the_callers_own_address(transport: MakeTransport) -> None:

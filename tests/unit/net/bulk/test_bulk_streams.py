@@ -4,33 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import socket
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
 from adpsgd_node.daemon.joining.transfer import fetching
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, RunId
-from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk import dialer, pool, pooled_server
 from adpsgd_node.net.bulk.connection_count import DISTANT_CONNECTIONS
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.link_meter import LinkMeter
-from adpsgd_node.net.bulk.listener import TICKET_BYTES, BulkListener
+from adpsgd_node.net.bulk.listener import PREAMBLE, TICKET_BYTES, BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
 from adpsgd_node.net.bulk.pool import BULK_KEY, MAX_IDLE
 from adpsgd_node.net.bulk.pooled_server import PooledServer
-from adpsgd_node.net.bulk.secret import issue_secret
-from adpsgd_node.net.credentials import Credentials, split_address
+from adpsgd_node.net.bulk.secret import SALT_BYTES, issue_secret
+from adpsgd_node.net.credentials import split_address
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import BULK_BYTES, Stream, StreamMethod
-from adpsgd_node.system import linux
-from adpsgd_node.system.linux import MFD_NOEXEC_SEAL
 from adpsgd_node.wire.model import FetchRequest
-from support.authority import key_file, keyed
 from support.closed_port import closed_address
 from support.transport_cluster import MakeTransport, assert_echoes, echo, within
 
@@ -129,14 +123,10 @@ async def test_pooled_connection_that_the_peer_has_closed_is_replaced(
     assert len(accepted) == 2
 
 
-@pytest.mark.parametrize(
-    ("module", "constant", "value"), [(pool, "AGE_S", 0.0), (grpc_transport, "REUSE", "1")], ids=["peer", "caller"]
-)
-async def test_no_connection_is_used_again_that_an_earlier_release_would_not_keep(
-    transport: MakeTransport, accepted: Calls, monkeypatch, module: object, constant: str, value: object
+async def test_the_caller_gives_up_an_old_connection_before_the_peer_closes_it(
+    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such a peer closes a pooled connection by its age without a word; such a caller knows of no further streams."""
-    monkeypatch.setattr(module, constant, value)
+    monkeypatch.setattr(pool, "AGE_S", 0.0)
     peer = await transport().serve({}, {StreamMethod.EXCHANGE: echo})
     await exchange(transport(), peer, 3)
     assert len(accepted) == 3
@@ -166,13 +156,12 @@ async def test_stream_that_is_over_does_no_harm_to_the_next_on_its_pooled_connec
     assert await within(after.receive()) == b"2"
 
 
-@pytest.mark.parametrize("offer", ["", "{port}", "x y", "70000 00", "{port} zz again", "{port} 00 again"])
+@pytest.mark.parametrize("offer", ["", "x y", "0", "00", "00" * TICKET_BYTES])
 async def test_offer_that_leads_nowhere_leaves_all_to_grpc(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, offer: str
 ) -> None:
     """Nothing a peer says is trusted."""
-    said = offer.format(port=split_address(closed_address())[1])
-    monkeypatch.setattr(PooledServer, "offer", lambda *_: (((BULK_KEY, said),), None))
+    monkeypatch.setattr(PooledServer, "offer", lambda *_: (((BULK_KEY, offer),), None))
     peer = await transport().serve({}, {StreamMethod.EXCHANGE: echo})
     await exchange(transport(), peer, 2)
 
@@ -202,37 +191,18 @@ async def test_failure_on_a_pooled_connection_is_told_and_ends_it(transport: Mak
     assert len(accepted) == 2
 
 
-async def test_port_that_cannot_be_reached_leaves_all_to_grpc_with_one_warning(
+async def test_connection_that_does_not_get_through_leaves_all_to_grpc_with_one_warning(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As with a peer of an earlier version, behind a firewall that lets only its gRPC port through."""
-    monkeypatch.setattr(pooled_server, "SAME_PORT_KEY", "unknown")
-    closed = split_address(closed_address())[1]
-    monkeypatch.setattr(BulkListener, "start", lambda listener, *_: setattr(listener, "port", closed))
+    """As behind a proxy that passes only gRPC."""
+    connect, closed = dialer._connect, closed_address()
+    monkeypatch.setattr(dialer, "_connect", lambda _: connect(closed))
     peer = await transport().serve({}, {StreamMethod.EXCHANGE: echo})
     dialed = counted(monkeypatch, BulkDialer, "_dial")
     await exchange(transport(), peer, 3)
     assert len(dialed) == 1  # and left alone then
     (warning,) = caplog.messages
-    assert all(part in warning for part in (peer, "Connection refused", "firewall", "later version"))
-
-
-async def test_slow_answer_at_the_port_of_the_call_is_not_taken_for_a_firewall(
-    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As on a slow link whose queue is full, because another node copies the model."""
-    match = BulkListener._match_ticket
-
-    async def late(listener: BulkListener, connection: MessageSocket) -> object:
-        await asyncio.sleep(10 * dialer.SECOND_PORT_S)  # the time in the queue
-        return await match(listener, connection)
-
-    monkeypatch.setattr(dialer, "SECOND_PORT_S", 0.02)
-    monkeypatch.setattr(BulkListener, "_match_ticket", late)
-    peer, caller = await transport().serve({}, {StreamMethod.EXCHANGE: echo}), transport()
-    await exchange(caller, peer)
-    assert len(accepted) == 1
-    assert not caller._dialer.recently_failed(peer)
+    assert all(part in warning for part in (peer, "Connection refused", "proxy"))
 
 
 async def test_copy_of_a_small_model_from_a_distant_peer_has_one_connection_of_its_own(
@@ -248,60 +218,20 @@ async def test_copy_of_a_small_model_from_a_distant_peer_has_one_connection_of_i
         assert len(accepted) == connections
 
 
-async def test_kernel_that_refuses_files_which_could_be_run_costs_no_speed(
-    transport: MakeTransport, accepted: Calls, monkeypatch: pytest.MonkeyPatch, key: Credentials
-) -> None:
-    make = linux.memfd_create
-
-    def strict(name: str, flags: int) -> int:  # Linux 6.3 to 6.5 with vm.memfd_noexec = 2
-        if not flags & MFD_NOEXEC_SEAL:
-            raise PermissionError(errno.EACCES, "Permission denied")
-        return make(name, flags & ~MFD_NOEXEC_SEAL)
-
-    monkeypatch.setattr(linux, "memfd_create", strict)
-    monkeypatch.setattr(pooled_server, "SEAL_KEY", "unknown")  # nodes that seal messages use no certificate
-    peer, caller = await transport(key).serve({}, {StreamMethod.EXCHANGE: echo}), transport(key)
-    await exchange(caller, peer, 2)
-    assert len(accepted) == 1
-    assert not caller._dialer.recently_failed(peer)
-
-
-async def test_certificate_that_cannot_be_shown_leaves_all_to_grpc_with_a_warning_on_each_side(
-    transport: MakeTransport, monkeypatch: pytest.MonkeyPatch, key: Credentials, caplog: pytest.LogCaptureFixture
-) -> None:
-    make, made = linux.memfd_create, []
-
-    def full(name: str, flags: int) -> int:
-        if made:
-            raise OSError(errno.EMFILE, "Too many open files")
-        made.append(make(name, flags))  # of the caller, which must connect before the peer needs its certificate
-        return made[0]
-
-    monkeypatch.setattr(linux, "memfd_create", full)
-    monkeypatch.setattr(pooled_server, "SEAL_KEY", "unknown")
-    peer, caller = await transport(key).serve({}, {StreamMethod.EXCHANGE: echo}), transport(key)
-    await exchange(caller, peer, 3)
-    assert len(caplog.messages) == 2
-    assert all("takes longer than necessary" in text for text in caplog.messages)
-    assert "Too many open files" in caplog.messages[0]
-
-
 async def test_node_that_offers_no_connection_is_served_by_grpc(
     transport: MakeTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one of an earlier release, which does not know the question."""
-    monkeypatch.setattr(BulkListener, "start", lambda *_: None)
-    monkeypatch.setattr(pooled_server, "SAME_PORT_KEY", "unknown")
+    monkeypatch.setattr(pooled_server, "BULK_KEY", "unknown")
     peer = await transport().serve({}, {StreamMethod.EXCHANGE: echo})
     await exchange(transport(), peer)
 
 
 @pytest.mark.parametrize("shown", [b"", bytes(TICKET_BYTES), b"x" * 15, b"GET / HTTP/1.1\r\n"])
 async def test_connection_without_a_ticket_is_closed_at_once(listen, shown: bytes) -> None:
-    listener = listen(Credentials())
+    listener, peer = listen(must_seal=False)
     _, coming = listener.issue_ticket()
-    reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
-    writer.write(len(shown).to_bytes(4, "little") + shown)
+    reader, writer = await asyncio.open_connection(*split_address(peer))
+    writer.write(PREAMBLE + len(shown).to_bytes(4, "little") + shown)
     with contextlib.suppress(ConnectionResetError):  # one way to close it
         assert await within(reader.read()) == b""
     writer.close()
@@ -317,26 +247,20 @@ async def test_message_longer_than_allowed_is_refused_before_it_comes(
         await within(connection.receive(1000))
 
 
-async def test_stranger_without_the_key_gets_no_connection(listen, key: Credentials, tmp_path: Path) -> None:
-    listener = listen(key)
+async def test_a_node_with_a_key_takes_no_connection_that_is_not_sealed(listen) -> None:
+    listener, peer = listen(must_seal=True)
     ticket, coming = listener.issue_ticket()
-    peer = Address(f"127.0.0.1:{listener.port}")
-    for stranger in (Credentials(), keyed(key_file(tmp_path, "other.key"))):
-        assert await BulkDialer(stranger).connect(peer, listener.port, [ticket], "") is None
+    assert await BulkDialer().connect(peer, [ticket]) is None
     assert not coming.done()
-    assert await BulkDialer(key).connect(peer, listener.port, [ticket], "") is not None
-    (await within(coming)).cancel()  # type: ignore[attr-defined]
 
 
-@pytest.fixture(params=["plain", "tls", "sealed"])
-async def connected(request: pytest.FixtureRequest, listen, key: Credentials) -> AsyncIterator[Ends]:
-    """Give both ends of a connection, in each way in which it may be protected."""
-    credentials = Credentials() if request.param == "plain" else key
-    listener = listen(credentials)
-    secret = issue_secret("1")[0] if request.param == "sealed" else b""
+@pytest.fixture(params=[False, True], ids=["plain", "sealed"])
+async def connected(request: pytest.FixtureRequest, listen) -> AsyncIterator[Ends]:
+    """Give both ends of a connection."""
+    listener, peer = listen(must_seal=request.param)
+    secret = issue_secret("00" * SALT_BYTES)[0] if request.param else b""
     ticket, coming = listener.issue_ticket(secret)
-    peer = Address(f"127.0.0.1:{listener.port}")
-    calling = await BulkDialer(credentials).connect(peer, listener.port, [ticket], "", secret=secret)
+    calling = await BulkDialer().connect(peer, [ticket], secret=secret)
     assert calling is not None
     yield calling, await within(coming)  # type: ignore[misc]
     calling.cancel()

@@ -13,7 +13,7 @@ from adpsgd_node.errors import StreamBrokenError
 from adpsgd_node.net.bulk import seal
 from adpsgd_node.net.bulk.seal import TAG_BYTES, Seal
 
-SECRET, TICKET, HEADER = b"s" * 32, b"t" * 16, b"\x05\0\0\0"
+SECRET, SALT, TICKET, HEADER = b"s" * 32, b"c" * 16, b"t" * 16, b"\x05\0\0\0"
 
 
 @pytest.fixture(
@@ -25,7 +25,7 @@ def library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def end(secret: bytes = SECRET, ticket: bytes = TICKET, *, from_caller: bool = True) -> Seal:
-    return Seal(secret, ticket, from_caller=from_caller)
+    return Seal(secret + SALT, ticket, from_caller=from_caller)
 
 
 @pytest.mark.parametrize("per_key", [seal.MESSAGES_PER_KEY, 2])
@@ -41,16 +41,11 @@ def test_messages_open_in_order_and_do_not_show_their_data(monkeypatch: pytest.M
 
 
 def test_format_is_that_of_the_protocol() -> None:
-    """The expected bytes were computed with HMAC alone, by the text of docs/internals/protocol.md and RFC 5869."""
-    assert bytes(end().seal(HEADER, b"hello")).hex() == "1af2f17247b377098157a02122c75d81d6183f65e3"
-
-
-def test_version_2_has_the_callers_bytes_in_its_keys_and_an_offset_in_its_nonces() -> None:
-    salt = b"c" * 16
+    """The keys are computed with HMAC alone, by the text of docs/internals/protocol.md and RFC 5869."""
     derived = hmac.digest(
-        hmac.digest(salt, SECRET, "sha256"), b"adpsgd bulk" + TICKET + b"\1" + bytes(8) + b"\1", "sha256"
+        hmac.digest(SALT, SECRET, "sha256"), b"adpsgd bulk" + TICKET + b"\1" + bytes(8) + b"\1", "sha256"
     )
-    sender = end(SECRET + salt)
+    sender = end()
     for number in range(3):
         nonce = bytes([derived[16] ^ number]) + derived[17:28]
         assert bytes(sender.seal(HEADER, b"hello")) == AESGCM(derived[:16]).encrypt(nonce, b"hello", HEADER)

@@ -1,4 +1,4 @@
-"""Nodes with a key seal the messages of bulk connections, and use TLS with nodes that do not."""
+"""Nodes with a key seal the messages of bulk connections."""
 
 from __future__ import annotations
 
@@ -12,18 +12,16 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from adpsgd_node.errors import StreamBrokenError
-from adpsgd_node.ids import Address
 from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk import pooled_server, seal
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import BULK_KEY, REUSE, BulkCallerStream
-from adpsgd_node.net.bulk.secret import ask_for_secret, issue_secret
+from adpsgd_node.net.bulk.pool import BULK_KEY, BulkCallerStream
+from adpsgd_node.net.bulk.secret import issue_secret
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import StreamMethod
 from support.transport_cluster import MakeTransport, assert_echoes, echo, within
 
-HERE = Address("127.0.0.1:0")
 TICKET, SALT = b"t" * 16, b"c" * 16
 MESSAGE = bytes(range(256)) * 4096
 
@@ -43,43 +41,31 @@ async def exchange(transport: MakeTransport, credentials: Credentials) -> Messag
 
 
 @pytest.mark.parametrize("threads", [None, ThreadPoolExecutor(2)], ids=["in the loop", "in threads"])
-async def test_nodes_with_a_key_seal_messages_instead_of_tls(
+async def test_nodes_with_a_key_seal_messages(
     transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, threads: ThreadPoolExecutor | None
 ) -> None:
     monkeypatch.setattr(seal, "sealing_threads", lambda: threads)
     connection = await exchange(transport, key)
     assert connection.sealed
-    assert not connection.uses_tls
 
 
 async def test_nodes_without_a_key_seal_nothing(transport: MakeTransport) -> None:
     connection = await exchange(transport, Credentials())
     assert not connection.sealed
-    assert not connection.uses_tls
 
 
-@pytest.mark.parametrize("older", ["caller", "answerer"])
-async def test_node_that_does_not_seal_gets_tls(
-    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, older: str
+@pytest.mark.parametrize("fault", ["no salt", "no secret", "short secret"])
+async def test_without_a_secret_the_tls_of_grpc_carries_the_stream(
+    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    if older == "caller":
-        monkeypatch.setattr(grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),))
+    if fault == "no salt":
+        monkeypatch.setattr(grpc_transport, "_question", lambda *_: ((BULK_KEY, "1"),))
     else:
-        monkeypatch.setattr(pooled_server, "SEAL_KEY", "a key that such a node does not know")
-    connection = await exchange(transport, key)
-    assert connection.uses_tls
-    assert not connection.sealed
-
-
-@pytest.mark.parametrize(("older", "salt_bytes"), [("none", 16), ("caller", 0), ("answerer", 0)])
-async def test_version_2_is_used_if_both_know_it(
-    transport: MakeTransport, key: Credentials, monkeypatch: pytest.MonkeyPatch, older: str, salt_bytes: int
-) -> None:
-    if older == "caller":
-        monkeypatch.setattr(grpc_transport, "ask_for_secret", lambda _: "1")
-    if older == "answerer":
-        monkeypatch.setattr(pooled_server, "issue_secret", lambda _: issue_secret("1"))
-    assert len((await exchange(transport, key))._sealing._salt) == salt_bytes
+        monkeypatch.setattr(pooled_server, "issue_secret", lambda _: (b"", "" if fault == "no secret" else "00"))
+    peer, caller = await transport(key).serve({}, {StreamMethod.EXCHANGE: echo}), transport(key)
+    stream = await within(caller.open(peer, StreamMethod.EXCHANGE, bulk=True))
+    assert not isinstance(stream, BulkCallerStream)
+    await assert_echoes(stream, MESSAGE, end=True)
 
 
 async def test_secret_is_in_no_log(
@@ -102,10 +88,10 @@ async def test_secret_is_in_no_log(
 
 
 @pytest.mark.parametrize("guess", [b"", secrets.token_bytes(32)], ids=["none", "wrong"])
-async def test_ticket_is_worthless_without_its_secret(listen, key: Credentials, guess: bytes) -> None:
-    listener = listen(key)
-    ticket, coming = listener.issue_ticket(issue_secret(ask_for_secret(SALT))[0])
-    thief = await BulkDialer(Credentials()).connect(HERE, listener.port, [ticket], "", secret=guess)
+async def test_ticket_is_worthless_without_its_secret(listen, guess: bytes) -> None:
+    listener, peer = listen(must_seal=True)
+    ticket, coming = listener.issue_ticket(issue_secret(SALT.hex())[0])
+    thief = await BulkDialer().connect(peer, [ticket], secret=guess)
     if thief is not None:
         for _ in range(2):
             await thief.send(bytes(100))
@@ -115,14 +101,12 @@ async def test_ticket_is_worthless_without_its_secret(listen, key: Credentials, 
         await within(connection.receive(100))
 
 
-async def test_ticket_works_once(listen, key: Credentials) -> None:
-    listener = listen(key)
-    secret = issue_secret(ask_for_secret(SALT))[0]
+async def test_ticket_works_once(listen) -> None:
+    listener, peer = listen(must_seal=True)
+    secret = issue_secret(SALT.hex())[0]
     ticket, coming = listener.issue_ticket(secret)
-    dialer = BulkDialer(key)
-    connections = await asyncio.gather(
-        *(dialer.connect(HERE, listener.port, [ticket], "", secret=secret) for _ in range(3))
-    )
+    dialer = BulkDialer()
+    connections = await asyncio.gather(*(dialer.connect(peer, [ticket], secret=secret) for _ in range(3)))
     assert sum(each is not None for each in connections) == 1
     await within(coming)
 

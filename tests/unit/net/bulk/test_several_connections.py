@@ -1,4 +1,4 @@
-"""Both nodes agree on the number of a pooled connection's connections, also with a release that knows only one."""
+"""Both nodes agree on the number of a pooled connection's connections."""
 
 from __future__ import annotations
 
@@ -11,18 +11,15 @@ from types import SimpleNamespace
 import pytest
 
 from adpsgd_node.ids import Address
-from adpsgd_node.net import grpc_transport
 from adpsgd_node.net.bulk import listener, pooled_server
 from adpsgd_node.net.bulk.connection_count import LEAST_BYTES, MAX_CONNECTIONS, TcpInfo, read_tcp_info
 from adpsgd_node.net.bulk.dialer import BulkDialer
 from adpsgd_node.net.bulk.link_meter import LinkMeter
 from adpsgd_node.net.bulk.listener import BulkListener
 from adpsgd_node.net.bulk.message_socket import MessageSocket
-from adpsgd_node.net.bulk.pool import BULK_KEY, MORE_KEY, REUSE
-from adpsgd_node.net.credentials import split_address
+from adpsgd_node.net.bulk.pool import BULK_KEY
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.transport import StreamMethod
-from support.closed_port import closed_address
 from support.transport_cluster import (
     StripedTransport,
     assert_echoes,
@@ -71,8 +68,6 @@ async def pair(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
     ("change", "tickets"),
     [
         pytest.param(None, 3, id="three"),
-        pytest.param((grpc_transport, "_question", lambda *_, **_more: ((BULK_KEY, REUSE),)), 1, id="earlier caller"),
-        pytest.param((pooled_server, "MORE_KEY", "a key that it does not know"), 1, id="earlier peer"),
         pytest.param((listener, "MAX_CONNECTIONS", 1), 1, id="peer with many connections"),
     ],
 )
@@ -103,8 +98,7 @@ async def test_connection_that_cannot_be_opened_leaves_one(pair: Pair, monkeypat
 
 
 async def test_tickets_that_lead_nowhere_leave_all_to_grpc(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    port = split_address(closed_address())[1]
-    offer = (BULK_KEY, f"{port} 00 again"), (MORE_KEY, " ".join(["zz"] * 99))  # nothing a peer says is trusted
+    offer = ((BULK_KEY, " ".join(["zz"] * 99)),)  # nothing a peer says is trusted
     monkeypatch.setattr(pooled_server.PooledServer, "offer", lambda *_: (offer, []))
     await pair.exchange()
     assert pair.tickets == 0
@@ -112,10 +106,10 @@ async def test_tickets_that_lead_nowhere_leave_all_to_grpc(pair: Pair, monkeypat
 
 @pytest.mark.parametrize(
     ("asked", "given"),
-    [(None, 0), ("", 0), ("x", 0), ("-1", 0), ("2", 2), ("999", MAX_CONNECTIONS - 1), ("9" * 5000, 0), ("²", 0)],
+    [(None, 0), ("", 0), ("x", 0), ("-1", 0), ("2", 2), ("999", MAX_CONNECTIONS), ("9" * 5000, 0), ("²", 0)],
 )
 def test_number_that_a_caller_asks_for_is_limited(asked: str | None, given: int) -> None:
-    assert pooled_server._read_more(asked) == given
+    assert pooled_server._read_count(asked) == given
 
 
 async def test_meter_reads_what_the_kernel_has_measured() -> None:

@@ -1,4 +1,4 @@
-"""Set up TLS for bulk connections, with the same certificates as gRPC."""
+"""Set up TLS for relayed streams, with the same certificates as gRPC."""
 
 from __future__ import annotations
 
