@@ -139,9 +139,8 @@ def run(image: str) -> dict[str, Any]:
         containers("stop", "--time=60", NAME)
         drain_s = time.monotonic() - began_s
         (about,) = json.loads(containers("container", "inspect", NAME))
-        check(
-            f"SIGTERM ended it after {drain_s:.1f} s with {about['State']['ExitCode']}", about["State"]["ExitCode"] == 0
-        )
+        code = about["State"]["ExitCode"]
+        check(f"SIGTERM ended it after {drain_s:.1f} s with {code}", code == os.EX_TEMPFAIL)  # the run is unfinished
     return {"ready_s": round(ready_s, 1), "drain_s": round(drain_s, 1)}
 
 

@@ -223,7 +223,7 @@ class App:
             await self._shut_down(http)
         if self._is_built:
             self._monitoring.live_line.conclude(loop.time(), self._node.run_progress())
-            self._why = self._why or self._runner.why_given_up
+            self._why = self._why or self._runner.why_given_up or self._conclusion.why
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
         self._record_end(self._code, self._why)

@@ -13,18 +13,20 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from adpsgd_cli.per_gpu.usable_gpu import device_environment
 from adpsgd_node import errors
+from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.config import compose
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.next_commands import as_options
 from adpsgd_node.daemon.runtime.stop import USER_SIGNALS
 from adpsgd_node.daemon.script.terminal import has_terminal
-from adpsgd_node.errors import ConfigError
+from adpsgd_node.errors import CheckpointError, ConfigError
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.system.processor import usable_processors
 
@@ -38,7 +40,7 @@ Given = Mapping[str, object]
 RESTART_PAUSE_S = 10.0
 """Time between a node's failure and its restart. Nodes that all fail for one reason usually end within it."""
 HEALTHY_S = 300.0
-"""A node that has run for this long starts a new count of restarts, as a script does."""
+"""A node that has run for this long, while the run has advanced, starts a new count of restarts, as a script does."""
 POLL_INTERVAL_S = 0.1
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -64,12 +66,17 @@ class NodeCommand:
     environment: Mapping[str, str]
     max_restarts: int
     """How many times in a row the node is restarted."""
-    unfinished_exit_code: int = 0
+    unfinished_exit_code: int
     """The exit code with which the node says that it was stopped."""
+    progress: Callable[[], int]
+    """Returns the samples that the run has trained, as far as the node has stored that."""
 
 
 def run_together(commands: Sequence[NodeCommand]) -> int:
-    """Run the nodes until none runs any more. Returns the first of their last exit codes that is not 0."""
+    """Run the nodes until none runs any more. Returns the first of their last exit codes that is not 0.
+
+    A node that was stopped alone does not count if another one has then finished the run.
+    """
     children: list[_Child] = []
     received_signals: list[int] = []
     passed_on = 0
@@ -92,7 +99,11 @@ def run_together(commands: Sequence[NodeCommand]) -> int:
                     child.process.send_signal(number)
             ended = [child for child in children if child.process.poll() is not None]
             if len(ended) == len(children):
-                return next((child.exit_code for child in children if child.exit_code), 0)
+                if not children:  # the signal came before the first start
+                    return 128 + received_signals[-1]
+                is_finished = not stopping() and any(child.exit_code == 0 for child in children)
+                codes = [child.exit_code for child in children if not (is_finished and child.was_stopped)]
+                return next(filter(None, codes), 0)
             for child in ended:
                 if not stopping():
                     child.restart_when_due()
@@ -109,6 +120,8 @@ class _Child:
         self._stdin = stdin
         self._command = command
         self._restarts = 0
+        self._furthest = 0
+        """The run's progress at the node's earlier failures."""
         self._ended_at: float | None = None
         """When the process was found to have failed; None while it runs."""
         self._start()
@@ -119,15 +132,22 @@ class _Child:
         code = self.process.returncode
         return code if code >= 0 else 128 - code  # -N: signal N ended the process
 
+    @property
+    def was_stopped(self) -> bool:
+        """Whether the process, which has ended, was told to leave before the run's end."""
+        return self.exit_code == self._command.unfinished_exit_code
+
     def restart_when_due(self) -> None:
         """Start the process, which has ended, again if it has failed and the pause is over."""
-        if self.exit_code in _FINAL_CODES or self.exit_code == self._command.unfinished_exit_code:
+        if self.exit_code in _FINAL_CODES or self.was_stopped:
             return
         now = time.monotonic()
         if self._ended_at is None:
             self._ended_at = now
-            if now - self._started_at >= HEALTHY_S:
+            progress = self._command.progress()
+            if progress > self._furthest and now - self._started_at >= HEALTHY_S:
                 self._restarts = 0
+            self._furthest = max(self._furthest, progress)
             self._report_failure()
         if self._restarts < self._command.max_restarts and now - self._ended_at >= RESTART_PAUSE_S:
             self._restarts += 1
@@ -227,10 +247,20 @@ def run_nodes(
                 environment={THREADS: threads, **inherited, **device_environment(node.device)},
                 max_restarts=config.max_restarts,
                 unfinished_exit_code=config.unfinished_exit_code,
+                progress=partial(_stored_samples, config.folder),
             )
             for node, config in zip(nodes, configs, strict=True)
         ]
     )
+
+
+def _stored_samples(folder: Path) -> int:
+    """Return the run's samples as a node has stored them in its output folder; 0 if it has not."""
+    try:
+        record = read_run(folder)
+    except CheckpointError:  # the node reports a damaged record
+        return 0
+    return 0 if record is None else record.samples
 
 
 def _shift_port(address: str, number: int) -> str:

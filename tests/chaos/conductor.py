@@ -183,7 +183,7 @@ class Conductor:
         life.expected_end = why  # set only now: until the node answers, it may not handle signals
         life.signal(signal.SIGTERM)
         code = await self._cluster.ended(life, END_LIMIT_S)
-        if code != 0:
+        if not life.ended_in_order:
             self._cluster.failed(f"{life} ended with exit code {code} after SIGTERM: {life.errors()}")
         await self._cluster.left(life, ORPHAN_LIMIT_S)
 

@@ -40,7 +40,7 @@ class FaultKind(enum.Enum):
     """SIGSTOP, and SIGCONT when the fault ends."""
     STOP_TRAINER = "stop_trainer"
     TERMINATE = "terminate"
-    """SIGTERM: the node ends in good order, with exit code 0, and restarts."""
+    """SIGTERM: the node ends in good order, with the exit code of an unfinished run, and restarts."""
     RESET_STREAMS = "reset_streams"
     """All running exchanges are broken, repeatedly while the fault lasts."""
     MOVE = "move"

@@ -50,7 +50,7 @@ class Leavers:
     def ended(self, life: Life, others: Iterable[Life]) -> None:
         """Compare a life that is over with those that left before it. `others`: the latest lives of all nodes."""
         report = life.report()
-        if life.exit_code == 0 and report.get("final"):
+        if life.ended_in_order and report.get("final"):
             leaver = _Leaver(life, report, {*others} - {life})
             if report["norm"]:
                 self._rounding += np.load(life.folder / ROUNDING_FILE) / report["norm"]

@@ -7,6 +7,7 @@ import signal
 from dataclasses import dataclass
 from typing import Any
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.control.admin import fetch_status
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import NodeId
@@ -60,6 +61,11 @@ class Life(NodeProcess):
     @property
     def exit_code(self) -> int | None:
         return self.process.poll()
+
+    @property
+    def ended_in_order(self) -> bool:
+        """Whether it has finished the run, or has left it when it was told to."""
+        return self.exit_code in (0, UNFINISHED_EXIT_CODE)
 
     @property
     def identity(self) -> NodeId | None:

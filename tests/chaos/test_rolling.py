@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from chaos.cluster import Cluster
 from chaos.life import Life
 from chaos.view import ask_all
@@ -130,7 +131,7 @@ async def restart(cluster: Cluster, host: int) -> None:
     old, loss_before = cluster.current[host], recent_loss(cluster)
     old.expected_end = "rolling restart"
     old.signal(signal.SIGTERM)
-    assert await cluster.ended(old, END_LIMIT_S) == 0, old.errors()
+    assert await cluster.ended(old, END_LIMIT_S) == UNFINISHED_EXIT_CODE, old.errors()
 
     excess_s, began_s = max(0.0, await import_s() - USUAL_IMPORT_S), time.monotonic()
     new = cluster.start(host)

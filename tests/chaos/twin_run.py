@@ -14,6 +14,7 @@ import torch
 
 import adpsgd_node
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.ids import Address, NodeId
 from chaos.census import QUIET_S, TaskAges
@@ -275,7 +276,7 @@ class SimulatedRun:
         if not await twin.ended(2 * DRAIN_S):
             self.result.problems.append(f"{twin.identity} does not end")
             await twin.kill()
-        elif twin.code != 0:
+        elif twin.code != (0 if twin.phase == Phase.FINISHED.name else UNFINISHED_EXIT_CODE):
             self.result.problems.append(f"{twin.identity} left with {twin.code}")
         drain = None if twin.app is None else twin.app._drain
         return [] if drain is None else drain.unfinished

@@ -249,7 +249,7 @@ def _unreconciled_at_end(survivors: Sequence[Life], reports: Sequence[dict[str, 
 
 def _late_tasks(cluster: Cluster) -> set[str]:
     """Return the tasks that hung until they were cancelled, for all lives that ended in good order."""
-    reports = {life: life.report() for life in cluster.all_lives if life.exit_code == 0}
+    reports = {life: life.report() for life in cluster.all_lives if life.ended_in_order}
     return {f"{life}: {task}" for life, report in reports.items() if report.get("final") for task in report["hung"]}
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.errors import JoinError, PeerLostError, RunMismatchError
 from adpsgd_node.wire.commands import TargetChange
@@ -77,12 +78,12 @@ async def test_workers_may_be_lost_come_back_and_leave_but_a_server_that_leaves_
     await back.training()
     await further(back, "steps of the one that is back")
     back.signal(signal.SIGTERM)
-    assert await back.ended() == 0, back.text()
+    assert await back.ended() == UNFINISHED_EXIT_CODE, back.text()
     for node in (server, worker):
         await further(node, "steps without the one that left")
 
     server.signal(signal.SIGTERM)
-    assert await server.ended() == 0, server.text()
+    assert await server.ended() == UNFINISHED_EXIT_CODE, server.text()
     assert await worker.ended() == PeerLostError.exit_code, worker.text()
     assert "n0" in worker.last_error()
 

@@ -11,6 +11,7 @@ import pytest
 
 from adpsgd_cli.demo.verdict import widest_distance
 from adpsgd_node.core.tensor import Segment, TensorSpec
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.http_page import page
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
@@ -76,7 +77,7 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
     assert "--no-adascale" in group[0].text()
     for node in group:
         node.signal(signal.SIGTERM)
-    assert [await node.ended() for node in group] == [0, 0]
+    assert [await node.ended() for node in group] == [UNFINISHED_EXIT_CODE] * 2
     stored = max(
         json.loads(path.read_text())["run"] for path in nodes.folder.glob("?/checkpoints/*/extra-samples.json")
     )

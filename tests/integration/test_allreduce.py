@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.errors import PeerLostError, TrainerError
 from support import torch_trainer
 from support.node_process import NodeProcess, Nodes
@@ -103,7 +104,7 @@ async def test_one_that_leaves_does_not_have_the_others_finish_a_model_that_is_h
     group = await start(nodes, 2, FOREVER)
     await stepping(group)
     group[1].signal(signal.SIGTERM)
-    assert await group[1].ended() == 0, group[1].text()
+    assert await group[1].ended() == UNFINISHED_EXIT_CODE, group[1].text()
     await ended_with(group[0], PeerLostError, "without n1")
     assert not any(node.model.exists() for node in group)
 

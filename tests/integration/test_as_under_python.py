@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import TRAINER, NodeProcess, Nodes
 from support.patience import on_clock
 from support.terminal import Terminal
@@ -88,7 +89,7 @@ def test_each_rank_of_a_command_gets_the_signal_and_one_without_a_handler_drains
         terminal.until("warned 0 trainer")
         terminal.until("warned 1 trainer")
         terminal.process.send_signal(signal.SIGUSR2)
-        assert terminal.ended() == 0, terminal.text
+        assert terminal.ended() == UNFINISHED_EXIT_CODE, terminal.text
     assert "1 worker" not in terminal.text
     assert checkpoints(tmp_path)
 
@@ -98,7 +99,7 @@ async def test_node_leaves_with_a_checkpoint_if_its_script_has_no_handler(nodes:
     node = nodes.start("n0", "--samples=1000000000")
     await node.training()
     node.signal(signal.SIGUSR1)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "SIGUSR1" in node.text()
     assert checkpoints(node.folder)
 

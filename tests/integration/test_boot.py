@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.errors import NameInUseError
 from support.node_process import NodeProcess, Nodes
 
@@ -24,7 +25,7 @@ async def test_a_node_begins_above_the_boot_number_of_its_last_life(nodes: Nodes
     first = nodes.start("a", f"--output={output}")
     assert (await first.up()).self_member.id.boot == future + 1
     first.signal(signal.SIGTERM)
-    assert await first.ended() == 0
+    assert await first.ended() == UNFINISHED_EXIT_CODE
     again = nodes.start("a", f"--output={output}")
     assert (await again.up()).self_member.id.boot == future + 2
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.closed_port import closed_address
 from support.command import command
 from support.node_process import Nodes
@@ -155,7 +156,7 @@ async def test_commands_find_a_node_whose_session_has_ended(nodes: Nodes) -> Non
     drained = await command(nodes.runtime, "drain", "n0", cwd=nodes.folder)
 
     assert drained.returncode == 0, drained.stderr
-    assert await node.ended() == 0
+    assert await node.ended() == UNFINISHED_EXIT_CODE
     assert step > 0
     assert node.text().count("commands such as `adpsgd-node status` work for this node again") == 1
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.checkpoint.manifest import decode_manifest
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support import torch_trainer
 from support.node_process import NodeProcess, Nodes
 
@@ -40,7 +41,7 @@ async def test_a_killed_script_goes_on_from_what_it_had_published(nodes: Nodes) 
     assert restarted < 0.5 * untrained, "it began from the start"
 
     first.signal(signal.SIGTERM)
-    assert await first.ended() == 0, first.text()
+    assert await first.ended() == UNFINISHED_EXIT_CODE, first.text()
     newest = decode_manifest((max((first.folder / "out" / "checkpoints").glob("0*")) / "manifest.json").read_bytes())
     assert newest.reason == "drain"
     assert newest.step >= again.step

@@ -11,6 +11,7 @@ import pytest
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
 from adpsgd_node.core.topology import topology_named
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.graphs import metropolis_weights
 from support.node_process import NodeProcess, Nodes, relative_distance
 from support.numpy_trainer import drift, initial
@@ -90,7 +91,7 @@ async def test_rounds_go_on_when_a_node_is_found_dead_when_it_is_back_and_when_o
     await further(back, first, second, back)
 
     second.signal(signal.SIGTERM)
-    assert await second.ended() == 0, second.text()
+    assert await second.ended() == UNFINISHED_EXIT_CODE, second.text()
     await further(first, back)
     assert "n1 is now dead" not in first.text() + back.text()
 

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.fork_server import TESTS
 from support.node_process import NodeProcess, Nodes, relative_distance
 from support.sim_device import device_for_tests
@@ -123,7 +124,7 @@ async def test_a_node_trains_beside_one_on_the_cpu_and_goes_on_after_a_stop(
     stopped = nodes.start("device", FAR, script=script(device, *options), seeds=seeds)
     await trains_with_others(stopped)
     stopped.signal(signal.SIGTERM)
-    assert await stopped.ended() == 0, stopped.text()
+    assert await stopped.ended() == UNFINISHED_EXIT_CODE, stopped.text()
 
     again = nodes.start("device", FAR, f"--output={stopped.model.parent}", script=script(device, *options), seeds=seeds)
     await trains_with_others(again)

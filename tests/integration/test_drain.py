@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.model_buffer import SharedModelBuffer
 from support.command import command
 from support.node_process import NodeProcess, Nodes, phase_of, trainer
@@ -87,7 +88,7 @@ async def test_what_a_node_learnt_stays_with_the_others(nodes: Nodes) -> None:
     model_buffers = [node.hold_model_buffer(tensors(64), 4096) for node in (stayer, leaver)]
     assert not model_buffers[0].received.any()
     leaver.signal(signal.SIGTERM)
-    assert await leaver.ended() == 0, leaver.text()
+    assert await leaver.ended() == UNFINISHED_EXIT_CODE, leaver.text()
     kept, given = model_buffers[0].received.copy(), model_buffers[1].received.copy()
     assert np.linalg.norm(kept) > 0.1
     np.testing.assert_array_equal(kept, -given)
@@ -106,7 +107,7 @@ async def test_the_drain_command_has_a_node_leave_and_waits_for_its_end(nodes: N
     assert (stayer.process.poll(), leaver.process.poll()) == (None, None)
 
     code, out = await _adpsgd_node(nodes, "drain", "b", "--timeout=40")
-    assert (code, leaver.process.poll()) == (0, 0), out + leaver.text()
+    assert (code, leaver.process.poll()) == (0, UNFINISHED_EXIT_CODE), out + leaver.text()
     assert "b of run test is leaving; this takes at most 40 s" in out
     assert "b of run test has left after" in out
     assert 'cause="adpsgd-node drain"' in leaver.text()
@@ -126,7 +127,7 @@ async def test_a_frozen_peer_does_not_keep_a_node_from_leaving_in_its_time(nodes
     await leaver.wait_for(lambda s: s.exchanges_initiated > 2, "exchanges")
     frozen.signal(signal.SIGSTOP)
     code, out = await _adpsgd_node(nodes, "drain", "b", f"--timeout={timeout_s}", f"--socket={leaver.socket}")
-    assert (code, leaver.process.poll()) == (0, 0), out + leaver.text()
+    assert (code, leaver.process.poll()) == (0, UNFINISHED_EXIT_CODE), out + leaver.text()
     took = re.search(r"b of run test has left after ([\d.]+) s", out)
     assert took, out
     print(f"left after {took[1]} s of {timeout_s:g}")
@@ -145,7 +146,7 @@ async def test_a_node_that_stays_after_its_script_leaves_in_good_order_too(nodes
     node = nodes.start("b", "--epochs=1000", "--stay", script=script, seeds=[seed])
     await node.says("until you stop this node")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "this node has stopped cleanly" in node.text()
     assert list((node.folder / "out" / "checkpoints").glob("*/manifest.json"))
     await stayer.sees("b", MemberState.LEFT)
@@ -156,7 +157,7 @@ async def test_a_script_that_does_not_end_is_killed_in_time(nodes: Nodes) -> Non
     node = nodes.start("a", "--drain-timeout=4", script=[str(nodes.folder / "stuck.py"), *trainer("--no-finish")])
     await node.training()
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "script was ended by SIGKILL" in node.text()
     assert "this node has stopped cleanly" in node.text()
 
@@ -188,7 +189,7 @@ async def test_deltas_that_the_script_had_half_applied_at_its_end_are_completed(
     await node.training()
     model_buffer = node.hold_model_buffer(tensors(64), 1 << 20)
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert model_buffer.header.redo_commit == 0
     assert (model_buffer.live[:64] == 7).all()
 
@@ -248,7 +249,7 @@ async def _leaves_in_time(node: NodeProcess) -> float:
     begun = time.monotonic()
     node.signal(signal.SIGTERM)
     await node.until(lambda: node.process.poll() is not None, "its end", DRAIN_TIMEOUT_S + END_MARGIN_S)
-    assert node.process.returncode == 0, node.text()
+    assert node.process.returncode == UNFINISHED_EXIT_CODE, node.text()
     return time.monotonic() - begun
 
 

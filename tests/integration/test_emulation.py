@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.model_buffer import SharedModelBuffer
 from support.http_page import metrics
 from support.node_process import NodeProcess, Nodes, trainer
@@ -67,7 +68,7 @@ async def test_a_step_of_an_hour_ends_when_its_node_is_told_to_leave(nodes: Node
     node = nodes.start("n0", "--emulate-step-ms=3600000", "--drain-timeout=6", script=script)
     await node.until(lambda: node.events("joined"), "its join")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "SIGKILL" not in node.text(), "the script had to be killed in the middle of its step"
     (step,) = node.events("step")
     assert step["step"] == 1

@@ -13,6 +13,7 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.control.admin import request_invitation
 from adpsgd_node.errors import JoinError
 from support.node_process import PATIENCE_S, TRAINER, NodeProcess, Nodes
@@ -44,7 +45,7 @@ def type_printed(nodes: Nodes, ended: NodeProcess, option: str) -> NodeProcess:
 
 async def stop(node: NodeProcess) -> None:
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
 
 
 @pytest.mark.slow

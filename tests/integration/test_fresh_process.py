@@ -13,6 +13,7 @@ import signal
 import pytest
 
 from adpsgd_node.checkpoint.stored_model import read_tensors
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes, trainer
 
 SCRIPT = """
@@ -96,7 +97,7 @@ async def test_a_killed_script_starts_again_and_ends_in_order_at_sigterm(nodes: 
     _, step, _ = await trains(node, 2)
     assert step > 0
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert node.text().count("the interpreter ends") == 1
     assert "Traceback" not in node.text()
 

@@ -11,7 +11,7 @@ import pytest
 
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
-from adpsgd_node.daemon.config.settings import NetworkConfig
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE, NetworkConfig
 from adpsgd_node.daemon.control.admin import request_checkpoint, request_invitation
 from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.errors import ConfigError
@@ -63,7 +63,7 @@ async def test_token_and_key_are_in_no_file_log_answer_or_command_line_but_the_k
             seen[file] = await asyncio.to_thread(Path("/proc", file).read_bytes)
     for node in (first, second):
         node.process.terminate()
-        assert await node.ended() == 0
+        assert await node.ended() == UNFINISHED_EXIT_CODE
     seen |= {
         path: path.read_bytes() for top in (nodes.folder, nodes.runtime) for path in top.rglob("*") if path.is_file()
     }
@@ -94,7 +94,7 @@ async def test_fresh_starts_again_and_a_machine_with_its_old_command_follows(nod
     assert "--fresh cannot be used with a join token" in await fresh("y\n", ADPSGD_JOIN=token)
     for node in (second, first):
         node.process.terminate()
-        assert await node.ended() == 0
+        assert await node.ended() == UNFINISHED_EXIT_CODE
     assert "nothing was changed" in await fresh("")
     assert (await fresh("y\n")).startswith("0 ")
     assert read_run(nodes.folder / "a").samples < 1000

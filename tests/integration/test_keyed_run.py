@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.errors import JoinError
 from support.authority import Authority, key_file
 from support.http_page import page
@@ -57,7 +58,7 @@ async def test_insecure_cluster_gets_a_key_and_goes_on_from_its_checkpoint(nodes
     before = nodes.start("n0", "--insecure", "--epochs=1000", f"--output={output}")
     step = (await before.training()).step
     before.process.terminate()
-    assert await before.ended() == 0, before.text()
+    assert await before.ended() == UNFINISHED_EXIT_CODE, before.text()
     after = nodes.start("n0", f"--key-file={key}", "--epochs=1000", f"--output={output}")
     assert (await after.training()).samples_total > step
     assert "resuming from a checkpoint" in after.text()

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.fork_server import TESTS
 from support.node_process import Nodes
 from support.sim_device import device_for_tests
@@ -51,7 +52,7 @@ async def test_a_late_node_remembers_the_first_nodes_early_gradients(nodes: Node
     await late.says("copied the second moments")
     await late.until((late.folder / "taken.json").exists, "the moments in its optimizer")
     late.signal(signal.SIGTERM)
-    assert await late.ended() == 0, late.text()
+    assert await late.ended() == UNFINISHED_EXIT_CODE, late.text()
     taken = json.loads((late.folder / "taken.json").read_text())
     assert taken["ahead"] > LATE_STEPS / 2
     assert taken["moment"] > 1, "its own gradients alone would give less"

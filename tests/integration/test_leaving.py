@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, Manifest, decode_manifest
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes
 
 pytestmark = pytest.mark.extended
@@ -78,7 +79,7 @@ async def test_a_step_that_takes_long_is_ended_counted_and_kept_with_the_optimiz
     node = start(nodes, LONG)
     await node.says("made step 2")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert newest(nodes).trainer_absent == ""
     assert not warnings(node)
     steps, samples = await begins_with(again := start(nodes, QUICK))
@@ -92,7 +93,7 @@ async def test_the_step_before_one_that_does_not_end_in_time_is_kept(nodes: Node
     node = start(nodes, ENDLESS)
     await node.says("computes")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "this node has stopped cleanly" in node.text()
     assert await begins_with(start(nodes, QUICK)) == (3, 12)
 
@@ -102,7 +103,7 @@ async def test_a_state_that_cannot_be_kept_is_named_at_the_stop_and_at_the_next_
     node = start(nodes, TOO_LONG, prelude=DEAF)
     await node.says("made step 2")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     lost = "the next start goes on with a new optimizer state (the lost state had 2 steps)"
     assert lost in warnings(node)
     assert "set --drain-timeout " in warnings(node)
@@ -120,7 +121,7 @@ async def test_nothing_is_lost_when_the_first_step_is_under_way(nodes: Nodes) ->
     node = start(nodes, "print('computes', flush=True); time.sleep(1000)")
     await node.says("computes")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert not warnings(node)
     again = start(nodes, QUICK)
     assert await begins_with(again) == (0, 0)

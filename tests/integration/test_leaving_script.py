@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.command import command
 from support.node_process import NodeProcess, Nodes
 
@@ -89,12 +90,12 @@ def nothing_is_taken_for_finished(node: NodeProcess, output: Path) -> None:
 @pytest.mark.parametrize(
     ("loop", "number", "code"),
     [
-        (ASKS, signal.SIGTERM, 0),
+        (ASKS, signal.SIGTERM, UNFINISHED_EXIT_CODE),
         (ASKS, signal.SIGINT, 130),
-        (FINISHES, signal.SIGTERM, 0),
-        (NEVER_ASKS, signal.SIGTERM, 0),
-        (EVALUATES, signal.SIGTERM, 0),
-        (CATCHES, signal.SIGTERM, 0),
+        (FINISHES, signal.SIGTERM, UNFINISHED_EXIT_CODE),
+        (NEVER_ASKS, signal.SIGTERM, UNFINISHED_EXIT_CODE),
+        (EVALUATES, signal.SIGTERM, UNFINISHED_EXIT_CODE),
+        (CATCHES, signal.SIGTERM, UNFINISHED_EXIT_CODE),
     ],
     ids=["asks", "asks SIGINT", "finishes", "never asks", "evaluates", "catches all"],
 )
@@ -105,7 +106,7 @@ async def test_a_script_is_ended_by_its_loop_and_tidies_up(
     await node.says("made step 3")
     node.signal(number)
     assert await node.ended() == code, node.text()
-    assert f"tidies up after SystemExit({code})" in node.text()
+    assert f"tidies up after SystemExit({code if number is signal.SIGINT else 0})" in node.text()
     assert ("draws the last plots" in node.text()) is (loop in (ASKS, FINISHES))
     nothing_is_taken_for_finished(node, nodes.folder / "output")
 
@@ -115,7 +116,7 @@ async def test_a_script_that_handles_sigterm_is_told_by_should_stop_first(nodes:
     node = start(nodes, ASKS, "--drain-timeout=40", prelude=prelude)
     await node.says("made step 3")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "heard SIGTERM" not in node.text()
     nothing_is_taken_for_finished(node, nodes.folder / "output")
 
@@ -131,7 +132,7 @@ def main_loader():
     node = start(nodes, ASKS.replace('say("draws the last plots")', endless), "--drain-timeout=15", prelude=prelude)
     await node.says("made step 3")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "evaluates" in node.text()
     assert "tidies up after SystemExit(143)" in node.text()
     nothing_is_taken_for_finished(node, nodes.folder / "output")
@@ -142,6 +143,6 @@ async def test_a_script_with_a_daemon_of_its_own_is_ended_alike_when_that_drains
     node = start(nodes, FINISHES, alone=True)
     await node.says("made step 3")
     assert (await command(nodes.runtime, "drain", f"--socket={node.socket}")).returncode == 0
-    assert await node.ended() == 0, node.text()
-    assert "tidies up after SystemExit(0)" in node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
+    assert f"tidies up after SystemExit({UNFINISHED_EXIT_CODE})" in node.text()
     nothing_is_taken_for_finished(node, nodes.folder / "output")

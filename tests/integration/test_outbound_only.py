@@ -12,6 +12,7 @@ import pytest
 
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.net.tls.run_key import new_key, write_keys
 from adpsgd_node.wire.admin import Status
 from support.node_process import NodeProcess, Nodes, relative_distance, trainer
@@ -97,11 +98,11 @@ async def test_after_a_stop_of_all_the_run_goes_on_from_the_newer_checkpoint_of_
         laptop = start_outbound_only(nodes, "laptop", trap.address, seed, *of_laptop)
         await laptop.wait_for(lambda status: status.exchanges_initiated > 0, "an exchange")
         desk.signal(signal.SIGTERM)
-        assert await desk.ended() == 0, desk.text()
+        assert await desk.ended() == UNFINISHED_EXIT_CODE, desk.text()
         step = (await laptop.status()).step
         await laptop.wait_for(lambda status: status.step > step + 30, "steps without the desk")
         laptop.signal(signal.SIGTERM)
-        assert await laptop.ended() == 0, laptop.text()
+        assert await laptop.ended() == UNFINISHED_EXIT_CODE, laptop.text()
 
         desk = nodes.start("desk", *of_desk, script=script)
         laptop = start_outbound_only(nodes, "laptop", trap.address, (await desk.up()).self_member.address, *of_laptop)

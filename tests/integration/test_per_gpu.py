@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.core.membership.member import Phase
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.fake_driver import build_nvml
 from support.node_process import NodeProcess, Nodes
 
@@ -64,7 +65,7 @@ async def test_each_gpu_and_instance_has_a_node_and_one_signal_stops_them(nodes:
         assert environment["OMP_NUM_THREADS"] == "1"
         assert status.self_member.address == f"127.0.0.1:{port + group.index(node)}"
     both.signal(signal.SIGTERM)
-    assert await both.ended() == 0, both.text()
+    assert await both.ended() == UNFINISHED_EXIT_CODE, both.text()
     assert both.text().count("this node has stopped cleanly") == 2
     assert "correct CUDA_VISIBLE_DEVICES (ignored: 7, 2)" in both.text()
     assert sorted(path.name for path in (both.folder / "out").iterdir()) == ["host-gpu0", "host-gpu1"]

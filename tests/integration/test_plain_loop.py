@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes
 
 SCRIPT = """
@@ -72,7 +73,7 @@ async def test_a_schedule_made_anew_goes_on_with_the_runs_rate(nodes: Nodes) -> 
     node = start(nodes, "a", 0, "--samples=1000000")
     await node.says("made 250 steps")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     again = start(nodes, "a", 0, "--samples=1000000")
     await again.says("begins: ")
     found = re.search(r"begins: step (\d+) of the run has rate (\S+)\.\n", again.text())

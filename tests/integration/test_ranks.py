@@ -14,6 +14,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support import ranked_trainer
 from support.node_process import NodeProcess, Nodes
 
@@ -211,7 +212,7 @@ async def test_ranks_of_a_sharded_model_leave_at_one_step_and_go_on_sharded_or_w
     await steps(node, 1, 50)
     node.signal(signal.SIGTERM)
     await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
-    assert node.process.returncode == 0, node.text()
+    assert node.process.returncode == UNFINISHED_EXIT_CODE, node.text()
     assert "Traceback" not in node.text()
     check_equal(node)
     made = events(node, 0, "step")[-1]
@@ -231,7 +232,7 @@ async def test_all_ranks_leave_at_one_step_and_go_on_with_the_optimizer(nodes: N
     await steps(node, 1, 50)
     node.signal(signal.SIGTERM)
     await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
-    assert node.process.returncode == 0, node.text()
+    assert node.process.returncode == UNFINISHED_EXIT_CODE, node.text()
     assert "this node has stopped cleanly" in node.text()
     assert "Traceback" not in node.text()
     check_equal(node)

@@ -13,6 +13,7 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, TRAINER_FILE, Manifes
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.errors import JoinError, ModelMissingError, RunFinishedError, SchemaMismatchError
 from support.command import command
 from support.node_process import TRAINER, NodeProcess, Nodes
@@ -100,7 +101,7 @@ async def test_what_a_drained_node_had_is_not_trained_anew_by_a_newcomer(nodes: 
     late = start(nodes, "b", *options, seeds=[seed], script=(f"--attach-when={gate}",))
     await late.wait_for(lambda s: s.samples_total > 500, "news of the run")
     first.signal(signal.SIGTERM)
-    assert await first.ended() == 0
+    assert await first.ended() == UNFINISHED_EXIT_CODE
     gate.touch()
     assert await late.ended() == ModelMissingError.exit_code
     again = start(nodes, "a", "--samples=1000000", "--cold-start-timeout=1")

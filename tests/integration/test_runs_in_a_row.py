@@ -25,7 +25,7 @@ def join_token(nodes: Nodes) -> str:
 
 
 async def test_only_a_new_run_waits_for_its_nodes_and_a_stopped_node_has_its_exit_code(nodes: Nodes) -> None:
-    options = ["--wait-for-nodes=2", "--unfinished-exit-code=75", "--cold-start-timeout=0"]
+    options = ["--wait-for-nodes=2", "--cold-start-timeout=0"]
     output = f"--output={nodes.folder / 'a'}"
     first = nodes.start("a", *options, output)
     await first.says("waiting for 1 more node")
@@ -44,7 +44,7 @@ async def test_only_a_new_run_waits_for_its_nodes_and_a_stopped_node_has_its_exi
 
 async def test_a_node_waits_for_a_seed_whose_run_is_over_to_begin_the_next(nodes: Nodes) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    options = ["--samples=200", "--unfinished-exit-code=75"]
+    options = ["--samples=200"]
     earlier = nodes.start("a", f"--listen={address}", "--stay", *options, script=trainer(), run="one")
     await earlier.says("the run is finished")
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.closed_port import closed_address
 from support.http_page import page
 from support.node_process import TRAINER, NodeProcess, Nodes, state_of, trainer
@@ -110,7 +111,7 @@ async def test_sigterm_ends_a_node_in_order_and_the_others_tell_it_from_one_that
 
     second.signal(signal.SIGTERM)
 
-    assert await second.ended() == 0, second.text()
+    assert await second.ended() == UNFINISHED_EXIT_CODE, second.text()
     status = await first.wait_for(lambda s: state_of(s, "n1") is not MemberState.ALIVE, "n1 being gone")
     assert state_of(status, "n1") is MemberState.LEFT
     assert status.unsettled == 0
@@ -133,7 +134,7 @@ async def test_a_signal_ends_a_node_that_waits_for_its_seeds(nodes: Nodes) -> No
     node = nodes.start("n0", seeds=[closed_address()])
     await node.says("not in the run yet")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "Traceback" not in node.text()
 
 
@@ -152,7 +153,7 @@ async def test_a_script_that_handles_sigterm_writes_no_model_that_is_half_traine
     node = nodes.start("n0", script=[str(nodes.folder / "stubborn.py"), *trainer()])
     await node.training()
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert node.events("left")
     assert not node.model.exists()
 
@@ -179,7 +180,7 @@ async def test_a_shutdown_that_sends_sighup_and_sigterm_does_not_hurry_the_node(
     await node.says("is leaving the run")
     node.signal(signal.SIGTERM)
     gate.touch()
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert list((node.folder / "out" / "checkpoints").glob("0*"))
 
 
@@ -189,7 +190,7 @@ async def test_a_node_whose_terminal_is_closed_drains(nodes: Nodes) -> None:
     node = nodes.start("n0", program=[str(nodes.folder / "terminal.py")])
     await node.training()
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert list((node.folder / "out" / "checkpoints").glob("0*")), "leaving in good order leaves a checkpoint"
 
 
@@ -220,7 +221,7 @@ async def test_all_that_a_script_started_ends_when_its_node_is_drained(nodes: No
     node, processes = await _start(nodes, TRAINS, *trainer())
     await node.training()
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert not any(map(_lives, processes))
 
 

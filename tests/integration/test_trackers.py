@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import PATIENCE_S, NodeProcess, Nodes
 from support.trackers import TRACKERS, at_home
 
@@ -82,7 +83,7 @@ async def test_curves_go_on_when_a_node_comes_back_and_hold_its_last_values(node
     first = start(nodes, *options)
     await first.says("curves are ")
     first.signal(signal.SIGTERM)
-    assert await first.ended() == 0, first.text()
+    assert await first.ended() == UNFINISHED_EXIT_CODE, first.text()
     before = TRACKERS[tracker](nodes.folder, nodes.folder / "out").last
 
     again = start(nodes, *options)
@@ -122,7 +123,7 @@ async def test_a_tracker_that_hangs_holds_up_neither_training_nor_leaving(nodes:
     step = (await node.status()).step
     await node.wait_for(lambda status: status.step > step + 100, "further steps")
     node.signal(signal.SIGTERM)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
     assert "did not store the last points in time" in node.text()
     await node.until(lambda: not Path(f"/proc/{tracker}").exists(), "the tracker's end")
 

@@ -258,11 +258,11 @@ class Lab:
         if code != KILLED and not excused and less(kept, life.said.waiting_step):
             detail = f"{life.said.waiting_step:.0f} steps behind its model, kept {kept:.0f}"
             self._find("model lost", f"{name} ended with {code}: {detail}")
-        if name in self._stopped:
-            return
         if code == 0 and folder.model is None:
             self._find("exit 0 without model", f"{name} has no model")
-        elif code == 0 and folder.model is not None and less(folder.model.behind, self._least(name)):
+        if name in self._stopped:
+            return
+        if code == 0 and folder.model is not None and less(folder.model.behind, self._least(name)):
             self._find("exit 0 short of target", f"{name}: {folder.model}, of {self._least(name):.0f}")
         if start.expected is None:
             if code == 0 and folder.model is not None:

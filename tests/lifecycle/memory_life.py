@@ -241,7 +241,8 @@ class _Supervisor:
     def mark_stepped(self) -> None:
         """Its script fails by signals alone, which may pass."""
 
-    async def run(self) -> Exited | None:
+    async def run(self, progress: Callable[[], int]) -> Exited | None:
+        del progress
         restarts, attempt, exited = 0, 0, None
         while not self._stopping.is_set():
             attempt += 1

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 import adpsgd_node
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.status import hang_detector
 from adpsgd_node.trainer.data import assigned_samples
 from adpsgd_node.trainer.node import noticed_pause
@@ -170,7 +171,7 @@ def test_a_script_that_has_not_ended_well_runs_once_more_without_any_other_node(
         assert await code_of(a) == 0
         if first.hangs_in:
             b.terminate()
-        assert await code_of(b) == int(first.fails)
+        assert await code_of(b) == (1 if first.fails else UNFINISHED_EXIT_CODE)
         assert run.said("the same command runs it again") == 1
         written = (model := run.machine.folder / "b" / "model.safetensors").stat().st_mtime_ns
 
@@ -189,7 +190,7 @@ def test_a_first_machine_that_returns_to_nobody_warns_that_the_run_may_be_finish
         a, b = run.start("a", Job()), run.start("b", Job())
         await a.ended(5.0)
         a.terminate()
-        assert (await code_of(a), await code_of(b)) == (0, 0)
+        assert (await code_of(a), await code_of(b)) == (UNFINISHED_EXIT_CODE, 0)
         assert await code_of(run.start("a", Job(), cold_start_timeout_s=2)) == 0
         assert run.said("none of the run's other nodes answers (b)") == 1
 

@@ -20,6 +20,7 @@ from adpsgd_cli.node.lookup import NodeSelector
 from adpsgd_node import errors
 from adpsgd_node.config import runtime_dir
 from adpsgd_node.daemon.app import App
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.status.verdict import judge_end
 from lifecycle import memory_life
@@ -40,7 +41,7 @@ ERRORS = {
 """An error for each exit code."""
 
 
-def train(most_steps: int = STEPS) -> None:
+def train(most_steps: int = STEPS, *, finishes: bool = True) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with adpsgd_node.join(model, optimizer, batch_size=BATCH) as node:
@@ -49,6 +50,8 @@ def train(most_steps: int = STEPS) -> None:
             model(torch.ones(BATCH, 1)).square().mean().backward()
             optimizer.step()
             time.sleep(0.2)  # stands for computation
+        if not finishes:
+            node.detach()
 
 
 class Lone:
@@ -120,10 +123,12 @@ def signals(*numbers: signal.Signals) -> Callable[[App], object]:
     ("stop", "code"),
     [
         pytest.param(signals(signal.SIGINT), 130, id="Ctrl-C"),
-        pytest.param(signals(signal.SIGTERM), 0, id="SIGTERM"),
-        pytest.param(lambda app: app._stop._on_hangup(), 0, id="SIGHUP"),
-        pytest.param(lambda app: app._stop._on_user_signal(signal.SIGUSR1, lambda _: False), 0, id="SIGUSR1"),
-        pytest.param(lambda app: app._admin_host().drain(0.0), 0, id="drain"),
+        pytest.param(signals(signal.SIGTERM), UNFINISHED_EXIT_CODE, id="SIGTERM"),
+        pytest.param(lambda app: app._stop._on_hangup(), UNFINISHED_EXIT_CODE, id="SIGHUP"),
+        pytest.param(
+            lambda app: app._stop._on_user_signal(signal.SIGUSR1, lambda _: False), UNFINISHED_EXIT_CODE, id="SIGUSR1"
+        ),
+        pytest.param(lambda app: app._admin_host().drain(0.0), UNFINISHED_EXIT_CODE, id="drain"),
     ],
 )
 def test_a_stopped_node_names_its_progress_its_checkpoint_and_the_command_that_continues(node, stop, code) -> None:
@@ -183,6 +188,14 @@ def test_a_script_that_does_not_train_is_followed_by_the_command(node, script, c
     ended, message = node.start(script).end()
     assert ended == code
     assert message.endswith(FIX)
+
+
+@pytest.mark.parametrize(("steps", "code", "step"), [(STEPS // 4, UNFINISHED_EXIT_CODE, CONTINUE), (STEPS, 9, FIX)])
+def test_a_script_that_ends_without_the_final_model_is_no_success(node, steps, code, step) -> None:
+    ended, message = node.start(partial(train, steps, finishes=False)).end()
+    assert ended == code
+    assert message.endswith(step)
+    assert not (node.output / "model.safetensors").exists()
 
 
 def test_a_node_that_finds_nobody_is_told_that_the_run_may_have_finished(node) -> None:

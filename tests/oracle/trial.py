@@ -19,6 +19,7 @@ from oracle.spelling import SCRIPT
 from adpsgd_node.checkpoint.model_file import read_tensors
 from adpsgd_node.core.assignment import AssignmentConfig
 from adpsgd_node.core.run.progress import Totals
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes
 from support.patience import Patience
 from support.release_0_3 import LEAN
@@ -146,7 +147,8 @@ class Cluster:
 
         if habits.event in TIME_LIMITS:
             codes = [await node.ended() for node in (a, b)]
-            assert codes == [0, 0], f"at their time limit, the nodes have ended with {codes}"
+            # A script that exits from the block of `join` gets no final model.
+            assert set(codes) <= {0, UNFINISHED_EXIT_CODE}, f"at their time limit, the nodes have ended with {codes}"
             for name in "ab":
                 await self._start(name)
         elif habits.event not in ("none", "slow"):

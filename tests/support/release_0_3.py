@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes
 from support.released import LOAD_LIMIT_S, end_of, released_program
 
@@ -49,4 +50,4 @@ async def stop_after(node: NodeProcess, steps: int) -> None:
     """Stop a node by SIGTERM once it has made so many steps."""
     await node.until(lambda: len(steps_of(node)) >= steps or node.process.poll() is not None, "its steps", LOAD_LIMIT_S)
     node.signal(signal.SIGTERM)
-    assert await end_of(node) == 0, node.text()
+    assert await end_of(node) in (0, UNFINISHED_EXIT_CODE), node.text()  # the release itself ends with 0

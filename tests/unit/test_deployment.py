@@ -100,6 +100,11 @@ def test_systemd_gives_up_a_node_that_cannot_join_any_more() -> None:
     assert float(unit["StartLimitIntervalSec"]) * 3600 > 2 * attempt_s * int(unit["StartLimitBurst"])
 
 
+def test_systemd_takes_a_stop_before_the_runs_end_for_no_failure() -> None:
+    (codes,) = re.findall(r"^SuccessExitStatus=(.*)", (ROOT / "deploy/adpsgd-node@.service").read_text(), re.MULTILINE)
+    assert str(file_config("deploy/node.toml").unfinished_exit_code) in codes.split()
+
+
 def test_compose_leaves_a_node_time_to_leave() -> None:
     given = dict(re.findall(r"^  (ADPSGD_\w+): \"?([^\"\n]+?)\"?$", (ROOT / "compose.yaml").read_text(), re.MULTILINE))
     given |= {"ADPSGD_NAME": "node-0", "ADPSGD_ADVERTISE": "node-0:7400", "ADPSGD_EPOCHS": "200"}

@@ -115,8 +115,8 @@ class FinalModelWriter:
             await self._context.watch.until(lambda: self._wanted is None, pause_s)
             pause_s = min(LARGEST_PAUSE_S, 2 * pause_s)
 
-    async def wait_until_written(self, told_to_stop: Callable[[], bool]) -> None:
-        """Wait until the model is on a disk; return at once if the script has written it.
+    async def wait_until_written(self, told_to_stop: Callable[[], bool]) -> bool:
+        """Wait until the model is on a disk, unless the script has written it. Return whether it is in its folder.
 
         When this node is told to stop, or has held the model for too long, it writes the model to another folder.
         Raises `CheckpointError` when no folder takes the model, and after too long in any case, as the model is not
@@ -124,7 +124,7 @@ class FinalModelWriter:
         """
         await self._context.watch.until(lambda: self._wanted is None or self._overdue or told_to_stop())
         if self._wanted is None:
-            return
+            return True
         path, _ = self._wanted
         place = await self._write_elsewhere(path)
         if place.parent != path.parent and self._overdue:
@@ -132,6 +132,7 @@ class FinalModelWriter:
                 f"the run's final model is in {place}, because {path} could not be written in time. The model is "
                 f"complete: move the file to {path}"
             )
+        return place.parent == path.parent
 
     async def _write_elsewhere(self, path: Path) -> Path:
         """Write the model to the first folder that takes it, and return its path."""

@@ -48,6 +48,8 @@ MAX_SLOWDOWN = 100.0
 MAX_EDGES = 100_000
 MAX_RESTARTS = 1000
 MAX_AWAITED_NODES = 1024
+UNFINISHED_EXIT_CODE = 75
+"""EX_TEMPFAIL of sysexits.h: nothing has failed for good, and the same command continues the work."""
 MAX_EXIT_CODE = 125
 """Shells and container engines give larger codes meanings of their own."""
 MAX_DONORS = 16
@@ -513,9 +515,9 @@ class NodeConfig:
     """Seed of the daemon's random choices, such as partners, not of the script's. The node's name is mixed in."""
     drain_timeout_s: Seconds = 30.0
     """Seconds for ending the script, a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
-    unfinished_exit_code: int = 0
-    """Exit code of a node that SIGTERM or `adpsgd-node drain` stops before it has finished the run, 0 to 125. With a
-    code such as 75, a scheduler knows that it has to start the node again."""
+    unfinished_exit_code: int = UNFINISHED_EXIT_CODE
+    """Exit code of a node that is stopped before it has finished the run, as by SIGTERM or `adpsgd-node drain`, 0 to
+    125. It tells a scheduler to start the node again."""
     log_level: LogLevel = LogLevel.INFO
     """Lowest level of the messages in the log; `adpsgd-node set` changes it while the node runs."""
     log_format: LogFormat = LogFormat.TEXT

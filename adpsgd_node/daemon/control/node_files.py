@@ -31,6 +31,8 @@ KILLED = -1
 """In place of the exit code of a node that was killed."""
 TOLD_TO_LEAVE = "it was told to leave"
 """Beginning of the reason of a node that a signal or `adpsgd-node drain` has stopped."""
+SCRIPT_ENDED_FIRST = "its script has ended before the final model was written"
+"""The reason of a node whose script has stopped by itself, as at a time limit of its own."""
 MAX_BYTES = 64 << 10
 MAX_NOTES = 1024
 """Most notes that are read, in the order of their names."""
@@ -87,8 +89,8 @@ class ExitNote:
 
     @property
     def was_stopped(self) -> bool:
-        """Whether the node was told to leave. After Ctrl-C its exit code is not 0, although nothing has failed."""
-        return self.why.startswith(TOLD_TO_LEAVE)
+        """Whether the node was told to leave, or its script has stopped. Its exit code then shows no failure."""
+        return self.why.startswith((TOLD_TO_LEAVE, SCRIPT_ENDED_FIRST))
 
     @property
     def failed(self) -> bool:

@@ -94,6 +94,8 @@ class DrainContext:
     """Hands the run's best model to another node, if only this one has it. May be called again."""
     may_interrupt_step: bool
     """Whether a step may be interrupted to save its state: only if no other node waits for this node's next step."""
+    script_exit_code: int = 0
+    """The code of the `SystemExit` that ends the script's training, unless a signal asks for another one."""
 
 
 class Drain:
@@ -147,7 +149,7 @@ class Drain:
             running_exchanges=self._context.engine.running,
             interrupted_exchanges=self._context.engine.unreconciled,
         )
-        node.training.leave(self._stop.exit_code)
+        node.training.leave(self._stop.exit_code or self._context.script_exit_code)
         stages = asyncio.create_task(self._stages(), name="drain")
         hurried = asyncio.create_task(node.watch.until(lambda: self._stop.hurried), name="hurry")
         await asyncio.wait({stages, hurried}, return_when=asyncio.FIRST_COMPLETED, timeout=self._total_s)

@@ -8,6 +8,7 @@ from functools import partial
 from adpsgd_node.checkpoint.run_folder import RunFolder
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.control.node_files import SCRIPT_ENDED_FIRST
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.leaving.drain import Drain, DrainContext, ScriptEnding
 from adpsgd_node.daemon.leaving.finished_run import linger, load_finished_model
@@ -48,6 +49,8 @@ class Conclusion:
         self._log = EventLog("app", max_length=MAX_END_LENGTH)
         self.drain: Drain | None = None
         """Set when this node begins to leave the run."""
+        self.why = ""
+        """Why this node ends without the run's model, although its script has ended well; otherwise empty."""
 
     def wrote_model(self) -> bool:
         """Return whether this start of the node has ended with the run's model, at the target or before it."""
@@ -61,9 +64,9 @@ class Conclusion:
         node, ended = self._node, self._runner.exit
         if self._stop.asked:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
-            code = await self._leave()
+            await self._leave()
             is_done = node.run_store.is_finished and not node.run_store.script_is_due
-            return code if code or is_done else self._config.unfinished_exit_code
+            return self._stop.exit_code or (0 if is_done else self._config.unfinished_exit_code)
         if node.script_end_error is not None:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: self._stop.asked)
             raise node.script_end_error
@@ -88,8 +91,9 @@ class Conclusion:
         if node.dropped_model_reason:
             raise poisoned_error(node.dropped_model_reason, node.training.diverged_gain)
         trained = node.training.has_model if ended is None else ended.succeeded
+        is_in_place = False
         if node.phase is Phase.FINISHED:
-            await node.checkpointing.final_model_writer.wait_until_written(
+            is_in_place = await node.checkpointing.final_model_writer.wait_until_written(
                 lambda: self._stop.asked or self._has_defect()
             )
             session, limit_s = node.session, self._config.target.finish_timeout_s
@@ -116,8 +120,19 @@ class Conclusion:
         if node.phase is not Phase.FINISHED and node.training.has_model:
             # the run goes on: leaving shares and saves the work done here
             self._stop.request(0.0, "the script has ended")
-            return await self._leave()
-        return 0
+            await self._leave()
+        return 0 if is_in_place else self._stop.exit_code or self._end_without_model()
+
+    def _end_without_model(self) -> int:
+        """Return the exit code of a node whose script has ended well, but whose output folder lacks the final model."""
+        node, store = self._node, self._node.run_store
+        has_training_left = bool(store.target_samples) and not store.is_about_at_target
+        if has_training_left or node.phase is Phase.FINISHED or self._runner.supervisor is None:
+            self.why = SCRIPT_ENDED_FIRST
+            return self._config.unfinished_exit_code
+        # A scheduler must not start this node again: the script would end in the same way each time.
+        self.why = "the script has ended without finishing the run, so there is no final model"
+        return TrainerError.exit_code
 
     async def _end_outside(self, ended: Exited) -> int:
         """Return the exit code of a script that has trained its later models without the run."""
@@ -160,8 +175,8 @@ class Conclusion:
             )
         raise TrainerError(f"script {ended}, so this node did not take part in the run; {advice}")
 
-    async def _leave(self) -> int:
-        """Leave the run. Returns the exit code."""
+    async def _leave(self) -> None:
+        """Leave the run."""
         if self._runner.supervisor is not None:
             self._runner.supervisor.disable_restarts()
         ending = ScriptEnding(self._node, self._runner.supervisor, lambda: self._runner.is_over)
@@ -174,10 +189,11 @@ class Conclusion:
             leave_samples=session.samples.leave,
             hand_over_best=session.best_handover.give,
             may_interrupt_step=session.algorithm.averages and not session.algorithm.steps_wait,
+            # A script that has started this daemon is the process whose exit code the user's shell sees.
+            script_exit_code=self._config.unfinished_exit_code if self._runner.supervisor is None else 0,
         )
         self.drain = Drain(self._node, context, self._stop, ending.end_loop, ending.end_script)
         await self.drain.run()
-        return self._stop.exit_code
 
     async def _keep_finished(self, verdict: RunFinishedError) -> int:
         """Leave a finished run unchanged. Returns 0; raises `verdict` if another script than this one finished it."""

@@ -143,7 +143,7 @@ class ScriptRunner:
             return
         self._node.run_store.awaits_reset = False
         try:
-            self.exit = await supervisor.run()
+            self.exit = await supervisor.run(lambda: self._node.run_store.samples)
         except AdpsgdError as error:
             self._node.fail(error)
         await self._put_files_back()

@@ -70,7 +70,7 @@ class SupervisorConfig:
     backoff_limit_s: float = 30.0
     """Longest wait before a restart."""
     healthy_s: float = 300.0
-    """After a script has attached and run this long, its earlier restarts no longer count."""
+    """A script's earlier restarts no longer count once it has run this long, and has advanced the run."""
     join_reminder_s: float = 60.0
     """Interval of the warnings about a script that has not called `adpsgd_node.join`."""
     drain_s: float = 2.0
@@ -219,14 +219,17 @@ class Supervisor:
         """Record that the running script has made a training step."""
         self._stepped = True
 
-    async def run(self) -> Exited | None:
+    async def run(self, progress: Callable[[], int]) -> Exited | None:
         """Start and restart the script until it succeeds, restarts run out, or `stop` is called.
 
         Returns how the last attempt ended; None when stopped before the first start. A script that would fail again
         with the same error is not restarted. Raises `TrainerError` when no process can be started. Cancelling kills the
         script.
+
+        progress: returns the samples that the run has trained.
         """
         restarts, has_replayed = 0, False
+        furthest = 0  # the run's progress at the earlier failures
         exited: Exited | None = None
         while not self._stopping.is_set():
             terminal = SharedTerminal.open(self._processes) if self._config.terminal else None
@@ -247,8 +250,10 @@ class Supervisor:
             if why and self._config.max_restarts:
                 self._on_event(GaveUp(exited, restarts, why))
                 break
-            if exited.attached and exited.ran_s >= self._config.healthy_s:
+            # Time alone proves nothing: a script may test for long after the run's end, and then always fail.
+            if exited.stepped and progress() > furthest and exited.ran_s >= self._config.healthy_s:
                 restarts = 0
+            furthest = max(furthest, progress())
             if restarts >= self._config.max_restarts:
                 self._on_event(GaveUp(exited, restarts))
                 break

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from oracle.judge import Verdict
 from oracle.restarts.keeping import endings_of, wrong_files, wrong_kept_model
@@ -12,6 +13,8 @@ from oracle.restarts.plan import WAYS
 from oracle.restarts.training import wrong_training
 from oracle.restarts.trial import Trial
 from oracle.restarts.understanding import wrong_understanding
+
+from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 
 _REASON_FOR_REPLAY = re.compile(r"replays .*, as ")
 
@@ -33,10 +36,16 @@ def judge(trial: Trial) -> Verdict:
     return Verdict(wrong=wrong)
 
 
+def _has_failed(note: Mapping[str, Any]) -> bool:
+    """Return whether a note has an exit code of failure. A node that was stopped need not have finished the run."""
+    is_stop = note["point"] == "stopped" and note.get("code") == UNFINISHED_EXIT_CODE
+    return bool(note.get("code")) and not is_stop
+
+
 def _failures(trial: Trial) -> Iterator[str]:
     for name, notes in trial.nodes.items():
         points = [note["point"] for note in notes]
-        if codes := [note["code"] for note in notes if note.get("code")]:
+        if codes := [note["code"] for note in notes if _has_failed(note)]:
             yield f"end: {name} has ended with {codes}"
         elif trial.logs[name].count("Traceback") > trial.logs[name].count("in _serve\n"):  # a killed script's worker
             yield f"end: the script of {name} has failed"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 import pytest
 
@@ -19,10 +20,17 @@ def without_pauses(monkeypatch, tmp_path) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def node(name: str, script: str) -> NodeCommand:
+def node(name: str, script: str, progress: Callable[[], int] = lambda: 0) -> NodeCommand:
     """Return a node that adds a line to the file of its name at each start."""
     arguments = ["sh", "-c", f"echo >> {name}; {script}"]
-    return NodeCommand(name=name, arguments=arguments, environment=os.environ, max_restarts=2)
+    return NodeCommand(
+        name=name,
+        arguments=arguments,
+        environment=os.environ,
+        max_restarts=2,
+        unfinished_exit_code=75,
+        progress=progress,
+    )
 
 
 def until_started(name: str, times: int) -> str:
@@ -40,6 +48,20 @@ def test_a_killed_node_is_restarted_while_another_runs(tmp_path, capsys) -> None
 def test_restarts_are_limited_and_only_follow_errors_that_may_pass(tmp_path, code, starts) -> None:
     assert run_together([node("a", f"exit {code}"), node("b", until_started("a", starts) + "; sleep 0.2")]) == code
     assert (tmp_path / "a").read_text() == "\n" * starts
+
+
+@pytest.mark.parametrize(("samples", "starts"), [([9, 9, 9], 3), ([1, 2, 3, 3, 3], 5)])
+def test_the_count_of_restarts_begins_again_only_if_the_run_has_advanced(monkeypatch, tmp_path, samples, starts):
+    monkeypatch.setattr(local_node, "HEALTHY_S", 0.0)
+    fails = node("a", "exit 1", iter(samples).__next__)
+    assert run_together([fails, node("b", until_started("a", starts) + "; sleep 0.2")]) == 1
+    assert (tmp_path / "a").read_text() == "\n" * starts
+
+
+@pytest.mark.parametrize(("other", "code"), [(0, 0), (75, 75)])
+def test_a_node_that_was_stopped_alone_stays_down_and_counts_only_if_the_run_is_unfinished(tmp_path, other, code):
+    assert run_together([node("a", "exit 75"), node("b", f"{until_started('a', 1)}; sleep 0.2; exit {other}")]) == code
+    assert (tmp_path / "a").read_text() == "\n"
 
 
 def test_the_last_node_is_not_restarted(tmp_path) -> None:

@@ -33,6 +33,7 @@ class Watched:
         self.events: list[SupervisorEvent] = []
         self._news = asyncio.Event()
         self.on_started: Callable[[Started], None] = lambda _: None
+        self.samples = 0
         self.supervisor = Supervisor(script, self, self._hear, environment=dict(os.environ), config=config)
 
     def write(self, channel: Channel, line: bytes) -> None:
@@ -56,7 +57,7 @@ class Watched:
 
     async def run(self) -> Exited:
         async with patiently(PATIENCE_S):
-            exited = await self.supervisor.run()
+            exited = await self.supervisor.run(lambda: self.samples)
         assert exited is not None
         return exited
 
@@ -208,17 +209,30 @@ async def test_script_that_succeeds_after_a_failure_ends_the_run(watch: Watch, t
     assert not any(isinstance(event, GaveUp) for event in script.events)
 
 
-async def test_restarts_of_a_script_that_ran_healthily_are_forgiven(watch: Watch) -> None:
-    script = watch("raise SystemExit(1)", max_restarts=1, healthy_s=0.0)
+@pytest.mark.parametrize(
+    ("samples", "steps", "healthy_s", "starts"),
+    [
+        pytest.param([10, 20, 30, 30], True, 0.0, 4, id="the run advances twice"),
+        pytest.param([10, 10], True, 0.0, 2, id="the run is finished"),
+        pytest.param([10, 5], True, 0.0, 2, id="the run was set back"),
+        pytest.param([10, 20], False, 0.0, 2, id="only other nodes train"),
+        pytest.param([10, 20], True, 300.0, 2, id="the script fails soon"),
+    ],
+)
+async def test_the_count_of_restarts_begins_again_only_if_the_script_has_advanced_the_run(
+    watch: Watch, samples: list[int], steps: bool, healthy_s: float, starts: int
+) -> None:
+    script = watch("raise SystemExit(1)", max_restarts=1, healthy_s=healthy_s)
 
-    def attach_at_first(event: Started) -> None:
-        if event.attempt <= 3:
-            script.supervisor.mark_attached()
+    def train(event: Started) -> None:
+        script.supervisor.mark_attached()
+        if steps:
+            script.supervisor.mark_stepped()
+        script.samples = samples[event.attempt - 1]
 
-    script.on_started = attach_at_first
+    script.on_started = train
     await script.run()
-    # 1 fails: restart 1. 2 and 3 had joined: forgiven, restart 1 again. 4 never joined: none left.
-    assert [event.attempt for event in script.starts()] == [1, 2, 3, 4]
+    assert len(script.starts()) == starts
 
 
 async def test_stop_lets_a_script_end_in_good_order(watch: Watch) -> None:
@@ -258,7 +272,7 @@ async def test_stop_during_the_wait_before_a_restart_ends_the_run(watch: Watch) 
 async def test_stop_before_the_first_start_starts_nothing(watch: Watch) -> None:
     script = watch("pass")
     await script.supervisor.stop(0)
-    assert await asyncio.wait_for(script.supervisor.run(), on_clock(PATIENCE_S)) is None
+    assert await asyncio.wait_for(script.supervisor.run(lambda: 0), on_clock(PATIENCE_S)) is None
     assert script.events == []
 
 

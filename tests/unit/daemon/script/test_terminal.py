@@ -36,7 +36,7 @@ async def main():
         config=SupervisorConfig(max_restarts=0, terminal=True),
     )
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, supervisor.kill)
-    exited = await supervisor.run()
+    exited = await supervisor.run(lambda: 0)
     writer.close(10)
     print("the script", exited, exited.error)
 
