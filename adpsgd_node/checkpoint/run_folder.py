@@ -164,7 +164,7 @@ def read_folder(
         on_error(error)
         record = None
     model = read_finished(path / MODEL_FILE)
-    store = Store(checkpoints or _checkpoints_of(path, record), keep=1)
+    store = Store(checkpoints or checkpoints_of(path, record), keep=1)
     run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
         return None
@@ -179,7 +179,7 @@ def read_folder(
     )
 
 
-def _checkpoints_of(path: Path, record: RunRecord | None) -> Path:
+def checkpoints_of(path: Path, record: RunRecord | None) -> Path:
     """Return the folder with the checkpoints that belong to the output folder `path`.
 
     The record of a copied folder still names the original's `--checkpoints`. On another machine that place may not

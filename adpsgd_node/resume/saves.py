@@ -2,14 +2,15 @@
 
 A *save* is known by digests of the weights and of the optimizers' state (`fingerprint`), and not by its file. So the
 script may rename or copy that file, and load it by any library, while another experiment's file of the same name is not
-taken for it. The script appends to the record, and the daemon reads it.
+taken for it. The script appends to its node's record. The daemon reads that record, and those of the run's other
+folders on its volume.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -65,11 +66,17 @@ def sync_saves(folder: Path) -> None:
     sync_folder(folder)
 
 
-def read_saves(folder: Path) -> list[Save]:
-    """Return the undamaged entries of the record, the oldest first; none if it cannot be read."""
+def read_saves(folder: Path, digests: Collection[str] | None = None) -> list[Save]:
+    """Return the undamaged entries of the record, the oldest first; none if it cannot be read.
+
+    digests: if given, only the entries that mention one of these are decoded, which is many times faster.
+    """
     saves = []
+    wanted = None if digests is None else [digest.encode() for digest in digests if digest]
     with contextlib.suppress(OSError), (folder / SAVES_FILE).open("rb") as file:
         for line in file.read(2 * MAX_FILE_BYTES).splitlines():
+            if wanted is not None and not any(digest in line for digest in wanted):
+                continue
             with contextlib.suppress(ValueError, TypeError, RecursionError):
                 fields = {**json.loads(line)}
                 if fields.pop("format", None) == FORMAT and _is_sound(save := Save(**fields)):

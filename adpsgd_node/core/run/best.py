@@ -45,6 +45,11 @@ class Choice:
     best: tuple[Best, ...] = ()
     """The evaluation whose model it is. Empty if none is left: the nodes then end with the model that they agree on."""
 
+    @property
+    def keys(self) -> tuple[int, ...]:
+        """Identify the chosen model, of which several nodes may have announced a copy."""
+        return tuple(best.key for best in self.best)
+
 
 class Handover(enum.IntEnum):
     """A node's answer to a leaving one that asks it to keep the best model. The numbers are those of the schema."""

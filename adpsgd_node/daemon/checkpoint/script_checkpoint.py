@@ -1,14 +1,17 @@
 """Find out whether the script has resumed from a checkpoint that it wrote in this run, and how new that one is.
 
 Such a checkpoint competes with those of the nodes: the node offers its progress to the others as that of a checkpoint
-of its own, and if it is the newest, the script's parameters become the run's model.
+of its own, and if it is the newest, the script's parameters become the run's model. On a volume that machines share,
+the script of another node may have written that checkpoint, so the records of the run's other folders count, too.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from adpsgd_node.checkpoint.siblings import Sibling
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.resume.saves import Save, find_save, read_saves
@@ -16,12 +19,14 @@ from adpsgd_node.wire.trainer import Go, Ready
 
 
 class ScriptCheckpoint:
-    """What the record of `resume.saves` says of a node's present script."""
+    """What the records of `resume.saves` say of a node's present script."""
 
     def __init__(self, folder: Path) -> None:
         """folder: the node's `SCRIPT_FOLDER`."""
         self.competes = True
         """False with allreduce, whose nodes can share only the optimizer state of a node's checkpoint."""
+        self.siblings: Callable[[], Sequence[Sibling]] = tuple
+        """Returns the run's other folders on this node's volume."""
         self.loaded: Save | None = None
         """The save from which the script has resumed; None if there is none, or the script has not joined yet."""
         self._folder = folder
@@ -29,11 +34,14 @@ class ScriptCheckpoint:
         self._ready: Ready | None = None
 
     def read(self, ready: Ready | None = None) -> None:
-        """Read the record from the disk. ready: the message of a script that has joined since the last call."""
-        saves, ready = read_saves(self._folder), ready or self._ready
-        ready = ready and _as_recorded(ready, saves)
-        self.loaded = None if ready is None else find_save(saves, ready.weights, ready.optimizer)
-        self._latest, self._ready = saves[-1] if saves else None, ready
+        """Read the records from the disk. ready: the message of a script that has joined since the last call."""
+        own, ready = read_saves(self._folder), ready or self._ready
+        if ready is not None:
+            digests = ready.weights, ready.optimizer, ready.first_weights, ready.first_moments
+            records = [own, *(read_saves(sibling.script_folder, digests) for sibling in self.siblings())]
+            ready = _as_recorded(ready, [save for saves in records for save in saves])
+            self.loaded = _find_loaded(ready, records)
+        self._latest, self._ready = own[-1] if own else None, ready
 
     @property
     def has_saved_weights(self) -> bool:
@@ -72,6 +80,16 @@ class ScriptCheckpoint:
             loop_start=() if known is None or known.loop_start is None else (known.loop_start,),
             loop_epochs=0 if known is None else known.loop_epochs,
         )
+
+
+def _find_loaded(ready: Ready, records: Sequence[Sequence[Save]]) -> Save | None:
+    """Return the save that fits the script best; of equally good ones, that of the first record.
+
+    Each record is searched by itself, as one node's initial values may be a checkpoint that another node has saved.
+    Scripts that agree on an epoch's model save the same weights, so only the optimizer's state shows whose file it is.
+    """
+    found = filter(None, (find_save(saves, ready.weights, ready.optimizer) for saves in records))
+    return max(found, key=lambda save: (ready.weights in save.weights, ready.optimizer in save.optimizer), default=None)
 
 
 def _as_recorded(ready: Ready, saves: list[Save]) -> Ready:

@@ -14,6 +14,8 @@ async def agree(node: DaemonNode, model_buffer: ModelBuffer) -> Agreed:
 
     async def keep(agreed: bool) -> str:
         """Write a checkpoint; return the file of the run's best model if that is the result, else an empty text."""
+        if agreed:  # a node may have been declared dead during the averaging
+            await session.best_models.take_from_volume(model_buffer, node.training.frozen)
         best = await session.best_models.choose() if agreed else None
         node.run_store.decide_end(data_trained=session.samples.all_trained)
         if node.run_store.ended_early:  # the run continues from this checkpoint's position in the data
@@ -22,4 +24,6 @@ async def agree(node: DaemonNode, model_buffer: ModelBuffer) -> Agreed:
         return "" if best is None else await session.best_models.fetch(best, model_buffer, node.training.frozen)
 
     node.enter(Phase.SETTLING)
+    # Nodes on other volumes hear of this model during the averaging, before any of them chooses.
+    await session.best_models.take_from_volume(model_buffer, node.training.frozen)
     return await session.finish.conclude(model_buffer, keep)

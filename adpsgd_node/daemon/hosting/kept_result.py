@@ -188,7 +188,8 @@ class KeptResult:
         node.run_progress().hear(restorer.counters(checkpoint).progress)
         node.run_store.subtract_lost()
         choice, path, progress = node.run.state.choice, node.session.best_models.path, node.run_progress()
-        is_best = choice is not None and await in_thread(partial(read_best, path, node.run_id)) in choice.best
+        stored = await in_thread(partial(read_best, path, node.run_id))
+        is_best = choice is not None and stored is not None and stored.key in choice.keys
         node.training.has_model = True
         node.session.finish.agreed = Agreed(
             consensus_distance=0.0,

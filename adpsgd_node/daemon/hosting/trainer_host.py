@@ -11,6 +11,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
@@ -226,8 +227,11 @@ class TrainerHost:
         self._store_initial_digests(FrozenDigests(ready.compared, ready.samples))
         of_script = node.checkpointing.restorer.of_script
         of_script.competes = node.config.algorithm is not AlgorithmName.ALLREDUCE
+        of_script.siblings = lambda: find_siblings(node.config.folder, node.run_id, node.run.state)
         await in_thread(partial(of_script.read, ready))
-        await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
+        if node.phase is Phase.JOINING:
+            await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
+            await in_thread(of_script.read)  # the peers have told a new node which folders belong to the run
         if node.fatal_error is not None or node.leaving:
             return None
         model_buffer = node.training.model_buffer

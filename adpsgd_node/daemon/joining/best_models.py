@@ -4,13 +4,15 @@ Each node keeps the model of its own best evaluation in a file, and announces th
 spreads. Once the nodes' models agree, the node with the best score chooses its file for all nodes. The choice is part
 of the run's state too, and no node writes its final model before it knows the choice. A node that has fetched the file
 also sends it to others, so the node that made the file may end before all have a copy. An outbound-only node
-sends its file through a relay. A node that leaves before the end hands its file to a peer (`best_handover`).
+sends its file through a relay. A node that leaves before the end hands its file to a peer (`best_handover`). If
+the node is gone, but its folder is beside another node's, that node copies the file from there.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -29,6 +31,7 @@ from adpsgd_node.checkpoint.best_file import (
 )
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
+from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run.best import Best, Choice, best_of
@@ -76,9 +79,13 @@ class BestModels:
         self.path = folder / BEST_FILE
         self._unfinished = folder / f".{BEST_FILE}.part"
         """The path of the file while it is being fetched; it is renamed to `path` once it is complete and checked."""
+        self._from_volume = folder / f".{BEST_FILE}.copy"
+        """The same for a file that is copied from another folder."""
         self._of_peer = folder / PEER_BEST_FILE
         self._copied: Best | None = None
         """The evaluation in that file, as last read."""
+        self._unusable: set[Path] = set()
+        """The files of other folders that this node has failed to copy."""
         self._run_id = run_id
         self._transport = transport
         self._run = run
@@ -119,7 +126,7 @@ class BestModels:
 
     async def take_over(self, peer: Member, best: Best, model_buffer: ModelBuffer, frozen: FrozenTensors | None) -> str:
         """Fetch a leaving peer's model, and announce it as this node's. Return why that failed; empty on success."""
-        part, own = self._of_peer.with_name(f".{PEER_BEST_FILE}.part"), replace(best, node=self._own().name)
+        part = self._of_peer.with_name(f".{PEER_BEST_FILE}.part")
         tensors, give_up_at = _tensors_of(model_buffer, frozen), asyncio.get_running_loop().time() + self._patience_s
         try:
             await clean_up(partial(_remove, part))  # a process that was killed may have left one of another model
@@ -128,14 +135,63 @@ class BestModels:
                 if not (may_succeed_later and asyncio.get_running_loop().time() < give_up_at):
                     break
                 await asyncio.sleep(PAUSE_S)
-            if failure:
-                return failure
-            metadata = describe_best(self._run_id, own.node, own.score, own.samples, own.key)
+            return failure or await self._keep_as_own(part, best)
+        finally:
+            await clean_up(partial(_remove, part))
+
+    async def take_from_volume(self, model_buffer: ModelBuffer, frozen: FrozenTensors | None) -> None:
+        """Copy the best model in the run's other folders, and announce it, unless a live node has one as good."""
+        state = self._run.state
+        if state.choice is not None and state.choice.revision >= state.target.revision:
+            return
+        holders = {peer.name for peer in self._peers() if peer.phase in HOLDING}
+        available = [*await self.kept(), *(best for best in state.best if best.node in holders)]
+        part = self._from_volume
+        for best, path in await in_thread(self._on_volume):
+            if any(other.is_as_good_as(best) for other in available):
+                return
+            if best.node in holders or path in self._unusable:  # a live node announces its own file
+                continue
+            try:
+                failure = await in_thread(partial(self._copy, path, best, _tensors_of(model_buffer, frozen), part))
+                failure = failure or await self._keep_as_own(part, best)
+            finally:
+                await clean_up(partial(_remove, part))
+            if not failure:
+                self._log.info(f"this node keeps the best model of {best.node}, which is not running", path=path)
+                return
+            self._unusable.add(path)
+            self._log.warning(f"this node cannot use {path}, the best model of {best.node}: {failure}")
+
+    def _on_volume(self) -> list[tuple[Best, Path]]:
+        """Return the evaluations that still count in the run's other folders, with their files; the best first."""
+        state = self._run.state
+        siblings = find_siblings(self.path.parent, self._run_id, state)
+        paths = [sibling.path / name for sibling in siblings for name in (BEST_FILE, PEER_BEST_FILE)]
+        found = [(best, path) for path in paths if (best := read_best(path, self._run_id)) is not None]
+        return sorted(((best, path) for best, path in found if best_of([best], since=state.best_since)), reverse=True)
+
+    def _copy(self, path: Path, best: Best, tensors: Sequence[WholeTensor], part: Path) -> str:
+        """Copy another folder's file to `part`. Return why that failed; empty on success.
+
+        The copy is checked, and not the original, which its node may replace at any moment.
+        """
+        try:
+            if path.stat().st_size > _most_bytes(tensors):
+                return "the file is larger than this run's model"
+            shutil.copyfile(path, part)
+            return why_unfit(part, tensors) if read_best(part, self._run_id) == best else "the file has changed"
+        except OSError as error:
+            return f"the file cannot be copied to {part.parent}: {error.strerror or error}"
+
+    async def _keep_as_own(self, part: Path, best: Best) -> str:
+        """Keep another node's checked model, and announce it as this node's. Return why that failed, or nothing."""
+        own = replace(best, node=self._own().name)
+        metadata = describe_best(self._run_id, own.node, own.score, own.samples, own.key)
+        try:
             await in_thread(lambda: copy_best(part, self._of_peer, metadata | {EVALUATED_BY: evaluator_of(part)}))
         except (OSError, CheckpointError) as error:
             return f"it cannot write {self._of_peer}: {getattr(error, 'strerror', None) or error}"
-        finally:
-            await clean_up(partial(_remove, part))
         self._announce(own)
         return ""
 
@@ -208,7 +264,7 @@ class BestModels:
     def compare(self) -> None:
         """Raise `DisagreementError` if other nodes chose another final model, as can happen in a network partition."""
         choice, chosen = self._run.state.choice, self._chosen
-        if choice is None or chosen is None or choice.revision != chosen.revision or choice == chosen:
+        if choice is None or chosen is None or choice.revision != chosen.revision or choice.keys == chosen.keys:
             return
         theirs, ours = (
             ", ".join(f"{best.node}'s best model" for best in each.best) or "the average of all nodes"
@@ -242,7 +298,7 @@ class BestModels:
         return str(self.path.absolute())
 
     async def _ask_holders(self, best: Best, model_buffer: ModelBuffer, tensors: Sequence[WholeTensor]) -> None:
-        """Ask the nodes that may have the file in turn, until one has sent it.
+        """Ask the nodes that may have the file in turn, until one has sent it, or copy it from another folder.
 
         The node that made the file comes first, except that outbound-only nodes come after all others: what they send
         also takes a relay's bandwidth.
@@ -264,6 +320,8 @@ class BestModels:
                     give_up_at = loop_time() + self._patience_s
                 if may_succeed_later or peer.name == best.node:
                     why = failure
+            if await self._copy_chosen(best, tensors):
+                return
             if loop_time() >= min(give_up_at, limit_at):
                 raise DisagreementError(
                     f"this node could not copy the run's final model, which is the best model of {best.node}: {why}. "
@@ -271,6 +329,22 @@ class BestModels:
                     "with model.safetensors of another node; nothing has to be trained again"
                 )
             await asyncio.sleep(PAUSE_S)
+
+    async def _copy_chosen(self, best: Best, tensors: Sequence[WholeTensor]) -> bool:
+        """Copy the chosen model from another folder, as its node may have died since; return whether that worked."""
+        part = self._from_volume
+        for found, path in await in_thread(self._on_volume):
+            if found.key != best.key or path in self._unusable:
+                continue
+            try:
+                if not await in_thread(partial(self._copy, path, found, tensors, part)):
+                    with suppress(OSError):  # the next fetch reports what is wrong with the folder
+                        await in_thread(partial(part.replace, self.path))
+                        return True
+            finally:
+                await clean_up(partial(_remove, part))
+            self._unusable.add(path)
+        return False
 
     async def _put_in_place(self) -> str:
         """Give the fetched file its name; return why that failed, or an empty text."""
@@ -293,16 +367,12 @@ class BestModels:
         Returns why that failed, or an empty text on success, and whether another attempt may succeed. It may if the
         peer was only busy, or has sent a part of the file.
         """
-        # The peer may have its frozen base in float32, where this node has 16 bits.
-        most_bytes = MAX_HEADER_BYTES + sum(
-            entry_of(each).size_bytes * (1 if each.exchanged else 2) for each in tensors
-        )
         schema = model_buffer.layout.schema
         # The file's name stands in `tensors` so that a node of an earlier release refuses: no tensor has that name.
         request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
         had_bytes = _size_bytes(part)
         try:
-            await fetch_file(self._transport, call_address(peer), request, part, most_bytes)
+            await fetch_file(self._transport, call_address(peer), request, part, _most_bytes(tensors))
             if await in_thread(lambda: read_best(part, self._run_id)) != best:
                 failure = f"{peer.name} sent another model"
             elif why := await in_thread(lambda: why_unfit(part, tensors)):
@@ -322,6 +392,11 @@ class BestModels:
 def _tensors_of(model_buffer: ModelBuffer, frozen: FrozenTensors | None) -> Sequence[WholeTensor]:
     """Return the tensors that a file with the whole model must have."""
     return (frozen or FrozenTensors.all_exchanged([each.spec for each in model_buffer.layout.placements])).tensors
+
+
+def _most_bytes(tensors: Sequence[WholeTensor]) -> int:
+    """Return the largest size of a file with these tensors. Its frozen base may be float32, where ours has 16 bits."""
+    return MAX_HEADER_BYTES + sum(entry_of(each).size_bytes * (1 if each.exchanged else 2) for each in tensors)
 
 
 def _remove(path: Path) -> None:

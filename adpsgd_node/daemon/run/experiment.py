@@ -15,11 +15,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE, ExperimentRecord, read_experiment, write_experiment
+from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, EARLIER
+from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.joining.project_code import MAX_FILES, CodeDifference, ProjectCode
+from adpsgd_node.core.run.run_state import NOTHING_KNOWN
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script, script_arguments, script_name
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.ids import RunId
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
 from adpsgd_node.system.source_files import source_digests
 from adpsgd_node.telemetry.log import EventLog
@@ -74,7 +78,7 @@ class Experiment:
             return None
         if before is None:
             return None
-        paths = {name: Path(path) for name, path in self._unwritten(before.paths).items()}
+        paths = {name: Path(path) for name, path in _unwritten(before.paths, self._written()).items()}
         if before.code.script and (script := project_script(command)) is not None:
             paths[before.code.script] = Path(*script)
         code = ProjectCode(script=before.code.script, files=source_digests(iter(paths.items()), MAX_FILES))
@@ -92,7 +96,8 @@ class Experiment:
         """
         code = decode_imported(attach.code)
         paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
-        outputs = paths.keys() - self._unwritten(paths).keys() - {code.script}
+        written = self._written()
+        outputs = paths.keys() - _unwritten(paths, written).keys() - {code.script}
         code = replace(code, files={name: digest for name, digest in code.files.items() if name not in outputs})
         record = ExperimentRecord(
             run_id=self._config.run,
@@ -102,7 +107,7 @@ class Experiment:
         )
         if (before := self._read()) is not None:
             changes = _between(before, record.program, record.code)
-            changes = replace(changes, files=(*changes.files, *self._added_or_removed(before, record)))
+            changes = replace(changes, files=(*changes.files, *self._added_or_removed(before, record, written)))
             if resumes:
                 changes = changes.without_resuming()
             record = replace(record, edits=before.edits + bool(changes))
@@ -123,16 +128,17 @@ class Experiment:
         if changes := self.changes(command):
             self._warn(changes, finished=True)
 
-    def _unwritten(self, paths: Mapping[str, str]) -> dict[str, str]:
-        """Leave out the files that the script has written in any start, such as a history that it reads to go on."""
-        written = self._written()
-        return {name: path for name, path in paths.items() if os.path.realpath(path) not in written}
-
     def _written(self) -> set[str]:
-        checkpoints = self._config.checkpoint.checkpoints or self._config.folder / CHECKPOINTS
-        return written_files(checkpoints / SCRIPT_FOLDER)
+        """Return the files that the script has written in any start, on this node or on another one of its volume."""
+        config, state = self._config, NOTHING_KNOWN
+        with contextlib.suppress(CheckpointError):  # `RunStore` reports it
+            if (record := read_run(config.folder)) is not None:
+                state = record.state
+        own = (config.checkpoint.checkpoints or config.folder / CHECKPOINTS) / SCRIPT_FOLDER
+        others = [sibling.script_folder for sibling in find_siblings(config.folder, RunId(config.run), state)]
+        return {path for folder in (own, *others) for path in written_files(folder)}
 
-    def _added_or_removed(self, before: ExperimentRecord, record: ExperimentRecord) -> list[str]:
+    def _added_or_removed(self, before: ExperimentRecord, record: ExperimentRecord, written: set[str]) -> list[str]:
         """Return the project's configuration files that only one of two starts has read, as the other lacked them.
 
         A file among the script's outputs does not count: native code may have written it, as it writes a tokenizer.
@@ -144,10 +150,10 @@ class Experiment:
         with contextlib.suppress(OSError):
             joined_at = os.path.getmtime(self._config.folder / EXPERIMENT_FILE)
             found |= {name: path for name, path in added.items() if os.path.getctime(path) >= joined_at}
-        outputs = {os.path.join(os.path.dirname(path), "") for path in self._written()} - {_working_folder()}
+        outputs = {os.path.join(os.path.dirname(path), "") for path in written} - {_working_folder()}
         return [
             name
-            for name, path in self._unwritten(found).items()
+            for name, path in _unwritten(found, written).items()
             if path.endswith(_SETTINGS) and not os.path.isabs(path)
             if os.path.join(os.path.dirname(os.path.realpath(path)), "") not in outputs
         ]
@@ -169,6 +175,11 @@ class Experiment:
             f"the experiment has changed since this node's previous start ({changes}), but {outcome}. To train a new "
             "model, stop all nodes, and start the first machine with --fresh, which deletes nothing"
         )
+
+
+def _unwritten(paths: Mapping[str, str], written: set[str]) -> dict[str, str]:
+    """Leave out the files that the script has written, such as a history that it reads to go on."""
+    return {name: path for name, path in paths.items() if os.path.realpath(path) not in written}
 
 
 def _between(before: ExperimentRecord, program: str, code: ProjectCode) -> Changes:

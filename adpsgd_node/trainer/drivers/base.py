@@ -88,7 +88,10 @@ class BaseDriver(LoopDriver):
         if loop.stops_alone and (loop.has_donor or loop.nodes() > 1 or loop.restored.saved_epochs is not None):
             loop.check.warn(f"{lead}. This node trains the run's model, as a running node has it. {remedy}")
             return
-        why = "this node has not seen the script save these weights in this run, or they were loaded after join()"
+        why = (
+            "this node has not seen the script save these weights in this run, and no other folder of the run on its "
+            "volume records them, or they were loaded after join()"
+        )
         raise ConfigError(
             f"{lead}, and {why if loop.stops_alone else 'allreduce resumes only from the checkpoints of nodes'}. "
             f"{remedy}. To train on from the run's model, start the script without its checkpoint"

@@ -6,6 +6,7 @@ import asyncio
 import filecmp
 import json
 import logging
+import os
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
+from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.best import Best, Choice, best_of
 from adpsgd_node.core.run.run_state import Run, RunState, Target
@@ -322,3 +324,72 @@ async def test_an_evaluation_that_was_kept_and_not_told_of_counts_after_a_restar
     write(tmp_path / "z", kept)
     await node.open()
     assert node._run.state.best == (kept,)
+
+
+BEGUN = RunState(begun_ms=5)
+
+
+def leave_on_volume(volume: Path, best: Best, state: RunState = BEGUN) -> Path:
+    """Write the folder of a node that is gone; return its best model's file."""
+    write(volume / best.node, best)
+    write_run(volume / best.node, RunRecord(run_id=RUN, state=state))
+    return volume / best.node / BEST_FILE
+
+
+def tensor_bytes(path: Path | str) -> bytes:
+    return Path(path).read_bytes()[-SIZE:]
+
+
+async def test_the_best_model_of_an_absent_node_is_taken_from_its_folder(group: DonorGroup, tmp_path: Path) -> None:
+    giver, worse = await owner(group, tmp_path, 1.0)
+    original = leave_on_volume(tmp_path, GONE)
+    leave_on_volume(tmp_path, Best(9.0, 90, "before-reset", 8), replace(BEGUN, generation=1))
+    node = joiner(group, tmp_path / "z", run=Run(replace(BEGUN, best=(worse,))))
+    await node.take_from_volume(giver.model_buffer, MODEL)
+    best = await node.choose()
+    assert best == replace(GONE, node="z")
+    assert tensor_bytes(await node.fetch(best, giver.model_buffer, MODEL)) == tensor_bytes(original)
+    assert [each.name for each in (tmp_path / "z").iterdir()] == [BEST_FILE]
+    assert read_best(original, RUN) == GONE
+
+
+async def test_nothing_is_copied_if_a_live_node_has_a_model_as_good(group: DonorGroup, tmp_path: Path) -> None:
+    giver, best = await owner(group, tmp_path, 4.0)
+    leave_on_volume(tmp_path, best)
+    leave_on_volume(tmp_path, GONE)
+    node = joiner(group, tmp_path / "z", run=Run(replace(BEGUN, best=(best,))))
+    await node.take_from_volume(giver.model_buffer, MODEL)
+    assert await node.kept() == []
+
+
+async def test_a_cut_file_in_another_folder_gives_way_to_the_next_best(
+    group: DonorGroup, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    giver, _ = await owner(group, tmp_path, 1.0)
+    os.truncate(cut := leave_on_volume(tmp_path, Best(9.0, 90, "cut", 8)), SIZE)
+    leave_on_volume(tmp_path, GONE)
+    node = joiner(group, tmp_path / "z", run=Run(BEGUN))
+    with caplog.at_level(logging.WARNING):
+        await node.take_from_volume(giver.model_buffer, MODEL)
+    assert await node.kept() == [replace(GONE, node="z")]
+    assert f"cannot use {cut}" in caplog.text
+
+
+async def test_nodes_that_choose_their_copies_of_one_model_do_not_disagree(group: DonorGroup, tmp_path: Path) -> None:
+    giver, _ = await owner(group, tmp_path, 1.0)
+    leave_on_volume(tmp_path, GONE)
+    runs = {name: Run(BEGUN) for name in "yz"}
+    nodes = [joiner(group, tmp_path / name, run=run) for name, run in runs.items()]
+    for node in nodes:
+        await node.take_from_volume(giver.model_buffer, MODEL)
+        await node.choose()
+    runs["y"].hear(runs["z"].state)
+    assert runs["y"].state.choice.best[0].node == "z"
+    nodes[0].compare()
+
+
+async def test_a_chosen_model_whose_node_has_died_is_copied_from_its_folder(group: DonorGroup, tmp_path: Path) -> None:
+    giver, _ = await owner(group, tmp_path, 1.0)
+    original = leave_on_volume(tmp_path, GONE)
+    node = joiner(group, tmp_path / "z", run=Run(BEGUN))
+    assert filecmp.cmp(await node.fetch(GONE, giver.model_buffer, MODEL), original, shallow=False)

@@ -12,12 +12,15 @@ import pytest
 
 from adpsgd_cli.up import question
 from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE
+from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.config import compose
 from adpsgd_node.core.joining.project_code import ProjectCode
+from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.experiment import Changes, Experiment
 from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.resume.files.written_files import WrittenFiles
 from adpsgd_node.system.source_files import source_digests
 from adpsgd_node.wire.code import encode_imported
 from adpsgd_node.wire.trainer import Attach
@@ -131,3 +134,13 @@ def test_a_terminal_is_asked_until_it_chooses_or_the_time_is_over(ask, monkeypat
 @pytest.mark.parametrize("start", [{"has_terminal": False}, {"seeds": "127.0.0.1:7401"}, {"finished": True}])
 def test_no_other_start_is_asked(ask, start: dict) -> None:
     assert not ask(**start)
+
+
+@pytest.mark.parametrize(("begun_ms", "edits"), [(5, 0), (6, 1)], ids=["same run", "another experiment"])
+def test_a_file_that_another_nodes_script_has_written_is_no_edit(begun_ms: int, edits: int) -> None:
+    write_run(OUTPUT, RunRecord(run_id=config().run, state=RunState(begun_ms=5)))
+    write_run(Path("other"), RunRecord(run_id=config().run, state=RunState(begun_ms=begun_ms)))
+    Path("other/checkpoints").mkdir()
+    WrittenFiles(Path("other/checkpoints/script-state")).add(os.path.realpath("config.json"), in_training=True)
+    Path("config.json").write_text("the state of a Trainer")
+    assert join()[0] == edits

@@ -1,0 +1,82 @@
+"""Find the output folders of the run's other nodes beside a node's own, as on a volume that machines share.
+
+What a volume holds belongs to the run, so a node also reads the saves and the best models in these folders. It never
+writes there. Their nodes may be running, or may have been killed at any moment.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run, read_run
+from adpsgd_node.checkpoint.run_folder import MAX_FOLDERS, checkpoints_of
+from adpsgd_node.checkpoint.store import Store
+from adpsgd_node.core.run.run_state import RunState
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.ids import RunId
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
+
+
+@dataclass(frozen=True, slots=True)
+class Sibling:
+    """The output folder of another node of the same run."""
+
+    path: Path
+    checkpoints: Path
+    state: RunState
+    """The run as that node has last stored it."""
+
+    @property
+    def script_folder(self) -> Path:
+        return self.checkpoints / SCRIPT_FOLDER
+
+
+def find_siblings(output: Path, run_id: RunId, state: RunState) -> list[Sibling]:
+    """Return the readable folders beside `output` that hold the same training as a node with this state.
+
+    The run's name is not enough: with `--output`, each experiment may be a run named "default". So a folder must also
+    have the run's number of resets, and the time at which the run began. A node that knows no such time accepts only
+    the folders in `runs/RUN`, which belong to the run by their place.
+    """
+    stored = list(_folders_beside(output, run_id))
+    if state.begun_ms:
+        same = [
+            one for one in stored if (one.state.generation, one.state.begun_ms) == (state.generation, state.begun_ms)
+        ]
+    elif output.parent.name == run_id:
+        generation = max([state.generation, *(one.state.generation for one in stored)])
+        same = [one for one in stored if one.state.generation == generation]
+    else:
+        return []
+    return [sibling for sibling in same if not _has_files_from_before_reset(sibling, run_id)]
+
+
+def _folders_beside(output: Path, run_id: RunId) -> Iterator[Sibling]:
+    """Yield the other folders with a record of a run of this name, among the first `MAX_FOLDERS` entries."""
+    try:
+        paths = sorted(itertools.islice(output.parent.iterdir(), MAX_FOLDERS))
+    except OSError:
+        return
+    for path in paths:
+        with contextlib.suppress(OSError, CheckpointError):  # a node reports its own damaged files
+            record = read_run(path) if path.name != output.name and (path / RUN_FILE).is_file() else None
+            if record is not None and record.run_id == run_id:
+                yield Sibling(path, checkpoints_of(path, record), record.state)
+
+
+def _has_files_from_before_reset(sibling: Sibling, run_id: RunId) -> bool:
+    """Return whether a node has heard of a reset, but has ended before it has moved its files aside."""
+    if not sibling.state.generation:
+        return False
+    try:
+        newest = next(Store(sibling.checkpoints, keep=1).usable(run_id, lambda _: None), None)
+        if newest is None:
+            return False
+        record = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+    except (OSError, CheckpointError):
+        return True
+    return record is None or record.state.generation < sibling.state.generation
