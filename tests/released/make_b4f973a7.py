@@ -63,7 +63,9 @@ async def make(nodes: Nodes, release: ModuleType) -> None:
     shutil.copytree(nodes.folder / "a", stored / "finished", ignore=LEFT_OUT)
     for older in sorted(stored.glob("finished/checkpoints/*"))[:-1]:
         shutil.rmtree(older)
-    (stored / "after.json").write_text(json.dumps(steps_of(again)) + "\n")
+    # Version 0.8.0 copies the script's list of its earlier steps to the new working folder.
+    earlier = steps_of(a)
+    (stored / "after.json").write_text(json.dumps([step for step in steps_of(again) if step not in earlier]) + "\n")
     (stored / "interface.json").write_text(json.dumps(interface(released_program(commit)), indent=1) + "\n")
     (stored / "pages.json").write_text(json.dumps(served, indent=1) + "\n")
 

@@ -1,4 +1,4 @@
-"""A run of version 0.5.0 to 0.7.0 goes on from its files, with counters and moving average.
+"""A run of version 0.5.0 to 0.8.0 goes on from its files, with counters and moving average.
 
 The scripts `make_COMMIT.py` have stored such runs, with what each release trains when it goes on.
 """
@@ -16,7 +16,7 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
-from support import release_0_5, release_0_6, release_0_7
+from support import release_0_5, release_0_6, release_0_7, release_0_8
 from support.authority import key_file
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
@@ -30,7 +30,7 @@ LATE_STEPS = 4
 RATE_PER_STEP = 0.001 / 300
 
 
-@pytest.fixture(params=[release_0_5, release_0_6, release_0_7], ids=["0.5.0", "0.6.0", "0.7.0"])
+@pytest.fixture(params=[release_0_5, release_0_6, release_0_7, release_0_8], ids=["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def release(request: pytest.FixtureRequest) -> ModuleType:
     return request.param
 

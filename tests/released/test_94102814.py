@@ -1,27 +1,33 @@
-"""Our program goes on from what version 0.7.0 has recorded of a script: its epochs, its saves, and files set aside.
+"""Our program goes on from what 0.7.0 and 0.8.0 have recorded of a script: its epochs, its saves, and files set aside.
 
-`make_94102814.py` has stored these runs. `test_4d27ec06.py` checks the other files of this release, and its nodes.
+`make_94102814.py` describes these runs. `test_4d27ec06.py` checks the other files of these releases.
 """
 
 from __future__ import annotations
 
 import json
+from types import ModuleType
 
 import pytest
 
+from support import release_0_7, release_0_8
 from support.node_process import NodeProcess, Nodes
-from support.release_0_7 import STORED, start_script, unpack
 from support.released import end_of
 
 pytestmark = pytest.mark.timeout(400)
 
-AT_STOP = STORED / "interrupted/results"
+AT_STOP = "interrupted/results"
 
 
-async def check_results(nodes: Nodes, node: NodeProcess) -> None:
+@pytest.fixture(params=[release_0_7, release_0_8], ids=["0.7.0", "0.8.0"])
+def release(request: pytest.FixtureRequest) -> ModuleType:
+    return request.param
+
+
+async def check_results(nodes: Nodes, release: ModuleType, node: NodeProcess) -> None:
     assert await end_of(node) == 0, node.text()
     results = nodes.folder / "results"
-    expected = {file.name: file.read_bytes() for file in AT_STOP.iterdir()}
+    expected = {file.name: file.read_bytes() for file in (release.STORED / AT_STOP).iterdir()}
     assert (results / "log.csv").read_bytes().startswith(expected.pop("log.csv"))
     assert {name: (results / name).read_bytes() for name in expected} == expected
     rows = [line.split(",") for line in (results / "log.csv").read_text().splitlines()]
@@ -31,20 +37,22 @@ async def check_results(nodes: Nodes, node: NodeProcess) -> None:
     assert not list(nodes.folder.rglob("kept-files/*")), "a file of the release's replay was not recognized"
 
 
-async def test_the_epochs_that_the_release_has_recorded_do_not_run_again(nodes: Nodes) -> None:
-    unpack("interrupted", nodes.folder)
-    node = start_script(nodes, "saving.py", HANG_AFTER_EPOCH="1")  # so a replay would not end
-    await check_results(nodes, node)
+async def test_the_epochs_that_the_release_has_recorded_do_not_run_again(nodes: Nodes, release: ModuleType) -> None:
+    release.unpack("interrupted", nodes.folder)
+    node = release.start_script(nodes, "saving.py", HANG_AFTER_EPOCH="1")  # so a replay would not end
+    await check_results(nodes, release, node)
 
 
-async def test_the_files_that_the_release_has_set_aside_come_back(nodes: Nodes) -> None:
-    unpack("killed", nodes.folder)
-    assert (nodes.folder / "results/best.pt").read_bytes() != (AT_STOP / "best.pt").read_bytes()
-    await check_results(nodes, start_script(nodes, "saving.py"))
+async def test_the_files_that_the_release_has_set_aside_come_back(nodes: Nodes, release: ModuleType) -> None:
+    release.unpack("killed", nodes.folder)
+    assert (nodes.folder / "results/best.pt").read_bytes() != (release.STORED / AT_STOP / "best.pt").read_bytes()
+    await check_results(nodes, release, release.start_script(nodes, "saving.py"))
 
 
-async def test_a_save_that_the_release_has_recorded_wins_over_its_older_checkpoint(nodes: Nodes) -> None:
-    unpack("saved", nodes.folder)
-    node = start_script(nodes, "resuming.py")
+async def test_a_save_that_the_release_has_recorded_wins_over_its_older_checkpoint(
+    nodes: Nodes, release: ModuleType
+) -> None:
+    release.unpack("saved", nodes.folder)
+    node = release.start_script(nodes, "resuming.py")
     assert await end_of(node) == 0, node.text()
     assert "began in epoch 5, and has 160 updates" in node.text()
