@@ -79,7 +79,7 @@ class AllReduceStrategy(StepStrategy):
         self._world = world
         self._header = header
         self._pid = os.getpid()
-        extra = _USED + len(parameters) + buffered + (1 + world.size if world.all_send_samples else 0)
+        extra = _USED + len(parameters) + buffered + 1 + world.size
         self._buckets = plan(parameters, world.device, extra)
         self._order = [parameter for bucket in self._buckets for parameter in bucket.parameters]
         self._slots = {
@@ -98,7 +98,7 @@ class AllReduceStrategy(StepStrategy):
         """Whether all nodes have agreed to stop after the last step."""
         self._step = 0
         self._samples_of_step = samples or (lambda: world.batch_size)
-        self._next_samples = world.samples_per_step
+        self._next_samples = 0
         """Samples of the next step, over all nodes."""
         self._samples = world.begun_at[1]
         """Samples of the run so far; the same on all nodes."""
@@ -233,10 +233,9 @@ class AllReduceStrategy(StepStrategy):
             # A buffer may change its shape, as quantization observers do. It has no room here then, and stays as it is.
             extra[start:stop] = values.reshape(-1) / self._world.size if values.shape == entry.spec.shape else 0.0
             start = stop
-        if self._world.all_send_samples:
-            extra[start:] = 0.0
-            extra[start] = self._samples_of_step()
-            extra[start + 1 + self._world.rank] = self._samples_lacking()
+        extra[start:] = 0.0
+        extra[start] = self._samples_of_step()
+        extra[start + 1 + self._world.rank] = self._samples_lacking()
 
     def _end_pass(self) -> None:
         """End a backward pass: send the remaining buckets, wait for all sums, and write the averages to the model."""
@@ -263,12 +262,9 @@ class AllReduceStrategy(StepStrategy):
             raise
 
     def _wants_to_stop(self) -> bool:
-        """Return whether this node asks all nodes to stop after the coming step."""
-        target = self._header.target_samples
-        # If all nodes send their samples, `_apply_extra` finds the target reached instead.
-        reached = bool(target) and not self._world.all_send_samples and self._samples + self._next_samples >= target
+        """Return whether this node asks all nodes to stop after the coming step. `_apply_extra` checks the target."""
         leaves = told_to_leave(self._header, self._samples)  # a node that leaves does not end the run
-        return (self._header.stopping and not leaves) or reached
+        return bool(self._header.stopping) and not leaves
 
     def _samples_lacking(self) -> float:
         """Return how many samples the run lacks to its target; infinity without a target.
@@ -300,10 +296,9 @@ class AllReduceStrategy(StepStrategy):
             if not (entry.own and self._world.keeps_own) and entry.current().shape == entry.spec.shape:
                 _write(entry, extra[start : start + entry.spec.elements])
             start += entry.spec.elements
-        if self._world.all_send_samples:
-            samples, *lacking = extra[start:].tolist()  # of the step, and lacking in the run by each rank's count
-            self._next_samples = round(samples)
-            self._stopping = self._stopping or samples >= min(lacking)
+        samples, *lacking = extra[start:].tolist()  # of the step, and lacking in the run by each rank's count
+        self._next_samples = round(samples)
+        self._stopping = self._stopping or samples >= min(lacking)
 
 
 def _write(entry: ExchangedTensor, values: torch.Tensor) -> None:

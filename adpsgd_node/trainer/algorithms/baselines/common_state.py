@@ -42,8 +42,6 @@ def common_state(world: TrainerGroup, path: str, *, has_own_model: bool, paramet
         is preferred.
     parameters: number of elements in the model's parameters, which limits the size of the state.
     """
-    if not world.all_share_state:
-        return None
     room = MAX_BYTES_PER_PARAMETER * parameters + SPARE_BYTES
     state, tensors = saved_objects(path) if path else None, list[torch.Tensor]()
     structure = b"" if state is None else json.dumps(_encode(state, tensors)).encode()

@@ -52,16 +52,11 @@ MAX_TOLD_BYTES = 128
 
 _CPU = "cpu"
 """Sent instead of a GPU's UUID by a trainer without a GPU that NCCL can use; then no trainer uses NCCL."""
-_COUNTS = "counts {}"
-"""Key in the store, with a rank, by which a trainer announces that it sends the number of samples with each step."""
-_SHARES = "shares state {}"
-"""Key in the store, with a rank, by which a trainer announces that it takes part in `common_state`."""
 
 MAX_REASON_BYTES = 2000
 """Longest failure report; the rest is cut."""
 HEARD_LIMIT_S = 10.0
-"""Most seconds to wait until all trainers have read a failure report. A trainer may still be connecting, or run an
-earlier release that reads no reports."""
+"""Most seconds to wait until all trainers have read a failure report. A trainer may still be connecting."""
 
 _KEY = "failed"
 """Key of the failure report, whose value is the rank of the trainer that failed and the reason. It is set to an empty
@@ -107,12 +102,6 @@ class TrainerGroup:
         self.batch_size = batch_size
         self.device = torch.device("cpu")
         """Device on which sums are computed."""
-        self.samples_per_step = 0
-        """Samples per step over all nodes, by the batch sizes given to `join`."""
-        self.all_send_samples = False
-        """Whether all trainers send the number of samples with each step; those of an earlier release do not."""
-        self.all_share_state = False
-        """Whether all trainers can agree on a saved optimizer state; those of an earlier release start without one."""
         self.begun_at = (0, 0)
         """Steps and samples of the run when the trainers connected; the same on all nodes."""
         self.waited_s = 0.0
@@ -240,22 +229,17 @@ class TrainerGroup:
         return group
 
     def _compare(self, store: Any) -> list[str]:
-        """Exchange batch sizes, abilities and GPU names with the other trainers, and read the run's progress.
+        """Exchange GPU names with the other trainers, and read the run's progress.
 
         Returns the GPU names of all trainers, by rank.
         """
         if self.rank == 0:
             store.set("run", f"{self._header.global_steps} {self._header.global_samples}")
-        for ability in (_COUNTS, _SHARES):  # first, so that a trainer that reads the next key finds these
-            store.set(ability.format(self.rank), "1")
-        store.set(f"rank {self.rank}", f"{self.batch_size} {name_gpu(self._model_device) or _CPU}")
+        store.set(f"rank {self.rank}", name_gpu(self._model_device) or _CPU)
         told = [store.get(f"rank {rank}")[:MAX_TOLD_BYTES].decode(errors="replace") for rank in range(self.size)]
-        self.all_send_samples = store.check([_COUNTS.format(rank) for rank in range(self.size)])
-        self.all_share_state = store.check([_SHARES.format(rank) for rank in range(self.size)])
         steps, _, samples = store.get("run")[:MAX_TOLD_BYTES].decode(errors="replace").partition(" ")
         self.begun_at = _count(steps), _count(samples)
-        self.samples_per_step = sum(_count(text.partition(" ")[0]) for text in told)
-        return [text.partition(" ")[2] for text in told]
+        return told
 
     def _store(self, listener: socket.socket) -> Any:
         """Return the key-value store through which trainers find each other; rank 0 serves it."""
@@ -331,10 +315,7 @@ class TrainerGroup:
 def _count(text: str) -> int:
     """Parse a number that another trainer has sent. Raises `WireError` unless it is from 0 to `MAX_TOTAL`."""
     if not (text.isascii() and text.isdecimal() and int(text) <= MAX_TOTAL):
-        raise WireError(
-            "the nodes use different versions of adpsgd-node: install the same version on all machines (another node's "
-            f"script sent {text!r} instead of a number)"
-        )
+        raise WireError(f"another node's script sent {text!r} instead of a number")
     return int(text)
 
 
@@ -387,7 +368,7 @@ def is_connection_error(error: BaseException) -> bool:
 class FailureReports:
     """Tells all trainers when one of them fails while they connect, through the store with which they connect.
 
-    Each trainer has one instance. Trainers of an earlier release neither send nor read reports.
+    Each trainer has one instance.
     """
 
     def __init__(self, rank: int, size: int, host: str, on_known: Callable[[], None]) -> None:

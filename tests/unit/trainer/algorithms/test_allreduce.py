@@ -10,7 +10,6 @@ import sys
 import threading
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -202,36 +201,6 @@ def test_all_nodes_count_the_run_alike_and_stop_after_the_step_that_reaches_the_
         member.header.global_steps, member.header.global_samples = (100, 1000) if member.rank == 0 else (7, 7)
 
     assert together(2, train, before=begun) == [[(100 + 2 * at, count) for at, count in enumerate(samples)]] * 2
-
-
-class ReleasedStore:
-    """Lets through what a trainer of the released version tells of itself."""
-
-    def __init__(self, store: Any) -> None:
-        self._store = store
-        self.get, self.check = store.get, store.check
-
-    def set(self, key: str, value: str) -> None:
-        if key.startswith(("rank", "run")):
-            self._store.set(key, value)
-
-
-def test_with_a_trainer_of_the_released_version_nothing_more_travels_than_it_knows(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    compare = world_module.TrainerGroup._compare
-
-    def compare_as_released(world: world_module.TrainerGroup, store: Any) -> list[str]:
-        return compare(world, ReleasedStore(store) if world.rank else store)
-
-    monkeypatch.setattr(world_module.TrainerGroup, "_compare", compare_as_released)
-
-    def train(member: Member) -> tuple[bool, int, int]:
-        strategy = member.average(model := nn.Linear(2, 1), lambda: 1)
-        step(model, strategy)
-        return member.world.all_send_samples, len(strategy._buckets[-1].extra), strategy.totals()[1]
-
-    assert together(2, train) == [(False, 2 + 2, 17)] * 2  # stop, step, and a flag for weight and bias
 
 
 def test_a_node_in_another_step_than_the_others_is_an_error() -> None:

@@ -60,16 +60,6 @@ def test_without_a_readable_state_all_start_anew(tmp_path) -> None:
         assert agree([str(tmp_path / "state.pt"), ""]) == [None, None]
 
 
-def test_with_a_trainer_of_an_earlier_release_all_start_anew(tmp_path) -> None:
-    path = save(tmp_path, 3)
-
-    def work(member):
-        member.world.all_share_state = False
-        return common_state(member.world, path, has_own_model=True, parameters=15)
-
-    assert together(2, work) == [None, None]
-
-
 @pytest.mark.parametrize(
     "sent", [["dict", ["a", ["tensor", ["dtype", "int8"], [1 << 40]]]], ["dtype", "load"], ["dict", 1], {"a": 1}, 3]
 )
