@@ -1,7 +1,6 @@
 """Store what a node knows about its run in `run.json`, in the node's output folder and in each checkpoint.
 
-Earlier versions of adpsgd-node neither read nor need this file. It contains one JSON object; unknown keys, which come
-from later versions, are ignored.
+The file contains one JSON object. Unknown keys are ignored, and missing ones get their defaults.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ class RunRecord:
     otherwise None."""
     asked: AskedTarget | None = None
     """The target that this node's options have asked for, by which its next start knows whether the user has changed
-    them; None if unknown, as in a record of version 0.4.0 or earlier."""
+    them; None if unknown."""
     checkpoints: str = ""
     """The node's `--checkpoints`, as an absolute path; empty: they are in the output folder."""
     output: str = ""
@@ -76,8 +75,7 @@ class RunRecord:
     script_steps: int = 0
     """That length in steps; 0 if it was not given in steps."""
     script_is_due: bool = False
-    """Whether the node has started a script that has trained, and has not ended well since. False in a record of
-    version 0.5.0 or earlier."""
+    """Whether the node has started a script that has trained, and has not ended well since."""
     stopped_early: bool = False
     """Whether the early stopping of a plain loop has finished the run, so that an edited script continues it."""
 
@@ -159,8 +157,8 @@ def decode_run(data: bytes) -> RunRecord:
             best_since=read.count("best_since"),
             earlier_target=read.count("earlier_target"),
             target_steps=read.count("target_steps"),
-            adascale=Mode(read.count("adascale", max(Mode))),
-            divide=Mode(read.count("divide", max(Mode))),
+            adascale=_mode(read, "adascale"),
+            divide=_mode(read, "divide"),
             real_target=bool(read.count("real_target", 1)),
             plateau=_plateau(read.inner("plateau")),
             follows_counters=bool(read.count("follows_counters", 1)),
@@ -229,6 +227,11 @@ def _best(read: JsonFields) -> tuple[Best, ...]:
         Best(row.number("score"), row.count("samples"), row.name("node"), row.count("key", MAX_KEY))
         for row in read.rows("best", "score", "samples", "node", "key")
     )
+
+
+def _mode(read: JsonFields, key: str) -> Mode:
+    """Read a mode. A record may also hold 2: the run began with the mode on, and a peer without it has suspended it."""
+    return Mode.ON if read.count(key, 2) else Mode.OFF
 
 
 def _revision(read: JsonFields) -> int:

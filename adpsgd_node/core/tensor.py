@@ -96,7 +96,7 @@ class FrozenDigests:
     tensors: Mapping[str, bytes] = field(default_factory=dict)
     """The digest of each tensor, by name."""
     samples: tuple[TensorSample, ...] = ()
-    """Empty for a node of version 0.4.0 or earlier."""
+    """Some values of each tensor, which show whether two nodes differ only in precision."""
     digest: bytes = field(init=False)
     """Digest of all tensors together. Models without such tensors have the same one."""
 

@@ -2,9 +2,8 @@
 
 `core.assignment` decides which node trains which samples. This module adds the I/O: calls to peers, timers, and the
 `AssignedTable` in shared memory. The daemon puts a few seconds' worth of samples into that table, and shows the trainer
-which samples would follow (the *reserve*), so that no step waits for the daemon or for another node. With nodes of
-earlier releases, and with algorithms whose nodes step together, each trainer instead takes an equal part of each epoch
-by itself.
+which samples would follow (the *reserve*), so that no step waits for the daemon or for another node. With algorithms
+whose nodes step together, each trainer instead takes an equal part of each epoch by itself.
 
 Data that can only be read forward is not assigned. The trainers share it by reports (`core.assignment.lanes`), which
 the daemons carry in the same messages.
@@ -53,7 +52,7 @@ from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.training import TrainerView
-from adpsgd_node.errors import TransportError, UnknownCallError, WireError
+from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supply
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header
@@ -433,8 +432,7 @@ class SampleSharing:
             self.other_order = peer
             self._log.warning(
                 f"the sampler of {peer} yields another order than that of this node, so an epoch trains some samples "
-                "twice and others not at all: use the same data, sampler, seed and batch size on all nodes, and the "
-                "same version of adpsgd-node"
+                "twice and others not at all: use the same data, sampler, seed and batch size on all nodes"
             )
         if not self.other_data and differ(self._data_sums, news.data_sums):
             self.other_data = peer
@@ -520,10 +518,6 @@ class SampleSharing:
         try:
             data = await self._transport.call(address, Method.SHARE, message, timeout_s=timeout_s)
             news = decode_sample_news(data)
-        except UnknownCallError:
-            name = next((peer.name for peer in self._membership.peers() if peer.address == address), address)
-            self._give_up(f"{name} runs an earlier version of adpsgd-node, which cannot share the data by speed")
-            return
         except (TransportError, WireError):
             return  # the protocol repeats an unanswered ask
         if self._hear(news) and news.ask is not None:

@@ -249,7 +249,7 @@ class Session:
             self._wait_to_exchange,
             Frequency(config.exchange, context.rng, self.gain_meter, context.throttle.lost_s),
         )
-        self.divider: Divider = Divider(context.run, self.gain_meter, self.gossip.exchange_early)
+        self.divider: Divider = Divider(self.gain_meter, self.gossip.exchange_early)
         self.final_averaging: FinalAveraging = FinalAveraging(
             self.gossip,
             self.engine,
@@ -543,7 +543,6 @@ class Session:
             held=lambda: self.renewal.held,
             judge=lambda open_: self.renewal.judge(open_),
             age=lambda peer: (self.renewal.ages.copied, self.renewal.staleness(peer)),
-            shut_out=lambda peer: self.renewal.why_shut_out(peer),
             signal=lambda chunks: self.gain_meter.signal(chunks),
             throttle=context.throttle,
         )

@@ -77,17 +77,15 @@ class ExportGroup:
         self._rng = random.Random(1)
         self._running: list[asyncio.Task[None]] = []
 
-    async def add(
-        self, name: str, *, serve: StreamHandler | None = None, knows_exports: bool = True, outbound_only: bool = False
-    ) -> ExportingNode:
+    async def add(self, name: str, *, serve: StreamHandler | None = None, outbound_only: bool = False) -> ExportingNode:
         """Start a node.
 
-        serve: answers requests for its model, instead of the real handler; knows_exports False: as an earlier version.
+        serve: answers requests for its model, instead of the real handler.
         An outbound-only node answers only at the address of relayed calls.
         """
         node = await self._cluster.add(name, self.network.transport(Address(f"{name}:1")))
         member = Member(node.id, Address(f"{name}:2"), 0, MemberState.ALIVE, Phase.TRAINING, outbound_only)
-        member = replace(member, relays=True, relays_results=knows_exports)
+        member = replace(member, relays=True, relays_results=True)
         training = TrainerView(CHUNK_BYTES)
         training.model_buffer, training.has_model = node.model_buffer, True
         exporting: ExportingNode
@@ -120,7 +118,7 @@ class ExportGroup:
 
         server = SnapshotServer(RUN, lambda: node.model_buffer, exchange_pause, self._is_member, afford)
         handler = serve or server.serve
-        await transport.serve({}, {StreamMethod.SNAPSHOT: handler} if knows_exports else {})
+        await transport.serve({}, {StreamMethod.SNAPSHOT: handler})
         seed = len(self.nodes)
         exporting = ExportingNode(node, member, subject, exchange_pause, context, np.random.default_rng(seed))
         self.nodes.append(exporting)

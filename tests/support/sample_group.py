@@ -59,10 +59,7 @@ class SampleGroup:
     async def add(self, name: str, step_s: float, **options: Any) -> SamplingNode:
         """Start a node whose steps take `step_s`. options: of `SamplingNode`."""
         node = self.nodes[name] = SamplingNode(self, name, step_s, founder=not self.nodes, **options)
-        if node.sharing is not None:
-            await node.transport.serve({Method.SHARE: node.answer}, {})
-        else:
-            await node.transport.serve({}, {})
+        await node.transport.serve({Method.SHARE: node.answer}, {})
         node.run()
         return node
 
@@ -84,12 +81,11 @@ class SamplingNode:
         *,
         founder: bool,
         outbound_only: bool = False,
-        earlier_release: bool = False,
         answer_s: float = 0.0,
     ) -> None:
         """Create the node.
 
-        outbound_only: other nodes cannot call it. earlier_release: it does not know the call.
+        outbound_only: other nodes cannot call it.
         answer_s: how long each call occupies its daemon, whether the caller still waits or not.
         """
         self._answer_s, self._answering = answer_s, asyncio.Lock()
@@ -107,21 +103,19 @@ class SamplingNode:
         self.model_buffer, _ = self._training.attach((TensorSpec("w", (4,), "float32", Segment.PARAMETERS),))
         self._training.has_model = True
         self.tasks = Tasks(self._fault)
-        self.sharing: SampleSharing | None = None
-        if not earlier_release:
-            self.sharing = SampleSharing(
-                self.member.id,
-                RunId("run"),
-                self.transport,
-                self,  # type: ignore[arg-type]  # the part of MembershipIo that it uses
-                self.tasks,
-                random.Random(name),
-                self._training,
-                lambda: group.target,
-                run=Run(),
-                enabled=True,
-            )
-            self.sharing.founder = founder
+        self.sharing = SampleSharing(
+            self.member.id,
+            RunId("run"),
+            self.transport,
+            self,  # type: ignore[arg-type]  # the part of MembershipIo that it uses
+            self.tasks,
+            random.Random(name),
+            self._training,
+            lambda: group.target,
+            run=Run(),
+            enabled=True,
+        )
+        self.sharing.founder = founder
         self.swim = SimpleNamespace(progress=group.progress)
 
     @property
@@ -129,7 +123,6 @@ class SamplingNode:
         return [position % self._group.size for position in self.positions]
 
     async def answer(self, data: bytes) -> bytes:
-        assert self.sharing is not None
         if self._answer_s:
             async with self._answering:
                 await asyncio.sleep(self._answer_s)
@@ -153,14 +146,10 @@ class SamplingNode:
 
     def run(self) -> None:
         """Start a script."""
-        if self.sharing is not None:
-            self.training_task = asyncio.create_task(self._train(self.sharing))
-        else:
-            self.training_task = asyncio.create_task(asyncio.sleep(0))
+        self.training_task = asyncio.create_task(self._train(self.sharing))
 
     async def restart(self) -> None:
         """End the script in mid-step, and start another one."""
-        assert self.sharing is not None
         self.training_task.cancel()
         await asyncio.wait([self.training_task])
         self.sharing.script_ended()
@@ -171,19 +160,16 @@ class SamplingNode:
         self.member = replace(self.member, state=MemberState.DEAD)
         self.training_task.cancel()
         self._group.network.crash(self.member.address)
-        if self.sharing is not None:
-            self.sharing.close()
+        self.sharing.close()
         self.tasks_end = asyncio.create_task(self.tasks.cancel())
 
     def leave(self) -> None:
         """Stop training, and leave the rest to others."""
-        assert self.sharing is not None
         self.training_task.cancel()
         self.sharing.leave()
 
     async def stop(self) -> None:
-        if self.sharing is not None:
-            self.sharing.close()
+        self.sharing.close()
         await self.tasks.cancel()
         await self.transport.close(grace_s=0.0)
 

@@ -106,7 +106,7 @@ class Open:
     """Digest of the names of the buffers that each node keeps to itself (`OWN_BYTES`); empty: there are none. If both
     sides have the same, these buffers are sent as zeros."""
     copied: int = 0
-    """`Ages.copied` of the initiator; 0: its version cannot copy a model while it trains."""
+    """`Ages.copied` of the initiator."""
     staleness: Staleness = FRESH
     """When the responder's model is stale."""
     gain: GainSignal | None = None

@@ -15,10 +15,7 @@ class Mode(enum.IntEnum):
     """Whether a run uses the gain. If nodes differ, the larger value applies."""
 
     OFF = 0
-    """It does not. A run that began under version 0.3.0 or earlier has no value, which is read as this one."""
     ON = 1
-    ENDED = 2
-    """It did until a node of such a version joined. Gain and weight are 1 from then on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +27,8 @@ class GainSignal:
     similarity: float | None = None
     """The node's estimate of the mean cosine between two changes; None: its run does not use the gain."""
     batch: float | None = None
-    """The node's present step as a part of one with the reference batch; None: its version cannot divide steps."""
+    """The node's present step as a part of one with the reference batch; None: not given."""
     gradient: bytes = b""
     """The node's latest gradient as its optimizer scales it, as one int8 for each sampled parameter; empty: none."""
     gradient_similarity: float | None = None
-    """The node's estimate of c; None: it has none yet, or its version compares no gradients."""
+    """The node's estimate of c; None: it has none yet."""

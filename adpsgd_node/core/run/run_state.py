@@ -29,10 +29,9 @@ class Buffers(enum.IntEnum):
     """How the model's float buffers are combined. If nodes differ, the larger value applies."""
 
     AVERAGED = 0
-    """All buffers are averaged. A run started by an earlier release has no value, which is read as this one."""
+    """All buffers are averaged. A stored run without a value is read as this one."""
     OWN = 1
-    """Running statistics are averaged, and each node keeps its own of all others. Nodes of earlier releases average
-    all."""
+    """Running statistics are averaged, and each node keeps its own of all others."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -131,7 +130,7 @@ class Plateau:
     rate: float = 0.0
     """The learning rate of the first parameter group after the last call."""
     recent_cuts: int = 0
-    """Bit k says whether call number `calls - k` has made a cut. Version 0.7.0 and earlier leave all bits at 0."""
+    """Bit k says whether call number `calls - k` has made a cut."""
 
     def cuts_after(self, calls: int) -> int:
         """Return how many of the cuts are known to come after so many calls."""
@@ -180,17 +179,17 @@ class RunState:
     adascale: Mode = Mode.OFF
     """Whether the run uses the gain. The node that starts the run decides."""
     divide: Mode = Mode.OFF
-    """Whether the nodes divide the script's steps; decided likewise. `ENDED`: a node that cannot divide has joined."""
+    """Whether the nodes divide the script's steps; decided likewise."""
     real_target: bool = False
     """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
     plateau: Plateau | None = None
     """None if the script has no `ReduceLROnPlateau`, or has not called it yet."""
     follows_counters: bool = False
-    """Whether the counters of an unchanged script show the run's step. The node that starts the run sets this. Version
-    0.4.0 and earlier neither set it nor pass it on, so the runs that they have started keep their counters."""
+    """Whether the counters of an unchanged script show the run's step. The node that starts the run sets this. A
+    stored run without the field keeps its counters."""
     reference_batch: int = 0
     """Samples in an optimizer step of the node that began the run, with gradient accumulation and over all its ranks.
-    0: not known, as in a run that version 0.4.0 or earlier began. `core.reference` says what follows from it."""
+    0: not known, as in a stored run without the field. `core.reference` says what follows from it."""
     reference_rate: float = 0.0
     """That node's base learning rate, which shows whether another script has scaled its own; 0: not known."""
     reference_epoch_steps: int = 0
@@ -324,7 +323,7 @@ class RunState:
             state = replace(state, adascale=max(self.adascale, Mode.ON if adascale else Mode.OFF))
             state = replace(state, divide=max(self.divide, Mode.ON if adascale and divide else Mode.OFF))
             state = replace(state, follows_counters=True)
-        # Nodes of earlier releases stop by their own options alone until they know of a revision.
+        # A stored model without a record counts as a finish at revision 0, which must not end a run that trains.
         return state if self.target.revision or self.finished else state.with_target(0)
 
 
@@ -478,7 +477,7 @@ class Run:
         """
         state, known = self.state, self.state.reference
         was_waiting = state.begun_ms >= self.seedless_since_ms
-        if not ((self.is_founder or was_waiting) and state.follows_counters):  # earlier versions' runs have none
+        if not ((self.is_founder or was_waiting) and state.follows_counters):  # a stored run may have no reference
             return
         if own.batch != known.batch and not self.is_founder:
             if own.batch < known.batch:

@@ -95,7 +95,7 @@ class Comparison:
             theirs = decode_compared(await self._transport.call(address, Method.COMPARE, request, timeout_s=timeout_s))
         except DeadlineError:
             return None
-        except (TransportError, WireError):  # the node is of an earlier release, or gone: the exchange will tell
+        except (TransportError, WireError):  # the node may be gone: the exchange will tell
             return Finding(math.nan)
         return Finding(self._distance(peer, sketch, theirs.sketch, began), theirs.stage)
 

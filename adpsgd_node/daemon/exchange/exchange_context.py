@@ -67,7 +67,7 @@ class ExchangeContext:
     pardoned: Callable[[], None] = lambda: None
     """Called when a peer's quarantine ends early."""
     keeps_own: Callable[[], bool] = lambda: True
-    """Returns whether nodes keep their own buffers in this run; if an earlier release started it, all are averaged."""
+    """Returns whether nodes keep their own buffers in this run (`Buffers.OWN`)."""
     leaving: Callable[[], bool] = lambda: False
     """Returns whether this node is leaving the run."""
     held: Callable[[], bool] = lambda: False
@@ -76,8 +76,6 @@ class ExchangeContext:
     """Returns the answer to an exchange if one of the two models is stale."""
     age: Callable[[NodeId], tuple[int, Staleness]] = lambda _: (0, FRESH)
     """Returns `copied` and `staleness` of an `Open` to a peer."""
-    shut_out: Callable[[NodeId], str] = lambda _: ""
-    """Returns why there are no exchanges with a peer until it restarts; empty if there are."""
     signal: Callable[[range], GainSignal] = lambda _: GainSignal()
     """Returns what to send for the gain with an exchange of these chunks."""
     throttle: Throttle = UNLIMITED

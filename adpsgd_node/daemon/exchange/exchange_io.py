@@ -201,12 +201,11 @@ class ExchangeIO(ExchangeHost[Undo]):
 
     def quarantine_of(self, peer: NodeId) -> str:
         """Return why this node has paused exchanges with this peer; empty when it has not."""
-        return self._chunk_checks.why(peer, asyncio.get_running_loop().time()) or self._context.shut_out(peer)
+        return self._chunk_checks.why(peer, asyncio.get_running_loop().time())
 
     def paused_with(self, peer: NodeId) -> bool:
         """Return whether exchanges with this peer are paused, by either of the two nodes."""
-        paused = self._chunk_checks.paused_with(peer, asyncio.get_running_loop().time())
-        return paused or bool(self._context.shut_out(peer))
+        return self._chunk_checks.paused_with(peer, asyncio.get_running_loop().time())
 
     @property
     def quarantined(self) -> int:

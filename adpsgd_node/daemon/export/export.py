@@ -79,9 +79,6 @@ READ_AT_ONCE = 3
 
 ASK_TIMES = 5
 """Most times that the first request is sent."""
-UNKNOWN_METHOD = "UNIMPLEMENTED"
-"""Part of a transport's error when the peer does not know the method."""
-OLDER_VERSION = "it runs an older version of adpsgd-node: install the same version on all nodes"
 
 
 class Average:
@@ -246,8 +243,6 @@ class Export:
             return "it does not answer any more"
         if member.phase not in HOLDING:
             return f"it is not training (its phase is {choice(member.phase)})"
-        if member.outbound_only and not member.relays_results:
-            return OLDER_VERSION
         return self._context.quarantine_of(member.id)
 
     @property
@@ -403,9 +398,7 @@ class PeerCopy:
 
 def why_absent(error: BaseException) -> str:
     """Return in one line why a member is not in the average, from the error that one of its stages raised."""
-    if isinstance(error, TransportError) and UNKNOWN_METHOD in str(error):
-        why = OLDER_VERSION
-    elif isinstance(error, DamagedError):
+    if isinstance(error, DamagedError):
         why = f"its copy arrived damaged: run the export again to include it ({error})"
     elif isinstance(error, TransportError | WireError):
         why = f"it {describe_failure(error)}"

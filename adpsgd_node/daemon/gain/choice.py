@@ -97,27 +97,18 @@ class GainChoice:
         mode = self._run.state.adascale
         if mode is not self._mode:
             self._mode = mode
-            self._log_mode(mode, meter.ended_by)
+            self._log_mode(mode)
             self._log_ignored_option()
         if mode is Mode.ON:
             self._log_unscaled(meter)
             self._log_jump(meter)
             self._log_one_pass(meter)
-        elif mode is Mode.OFF and averages:
+        elif averages:
             self._log_fixed_factor(self._training.nodes)
 
-    def _log_mode(self, mode: Mode, ended_by: str) -> None:
-        """Log whether the run uses the gain, unless it neither does nor was expected to.
-
-        ended_by: the node whose earlier version has ended the use of the gain; empty if that node is not known.
-        """
-        if mode is Mode.ENDED:
-            self._log.warning(
-                f"{ended_by or 'a node of this run'} runs version 0.3.0 or earlier, which has "
-                "no --adascale. The rest of the run keeps the script's learning rate and samples, so its loss may be "
-                "higher than on one machine. Upgrade all nodes before the next run"
-            )
-        elif mode is Mode.ON and (self._asked is False or self._scales):
+    def _log_mode(self, mode: Mode) -> None:
+        """Log whether the run uses the gain, unless it neither does nor was expected to."""
+        if mode is Mode.ON and (self._asked is False or self._scales):
             option = "--scale-lr" if self._scales else "--no-adascale"
             self._log.warning(
                 f"this node ignores {option}, because the run began with --adascale. To train without it, start a new "
@@ -131,8 +122,8 @@ class GainChoice:
             )
         elif self.wants_gain:
             self._log.warning(
-                "the run does not use --adascale, because it began without that option or under an earlier version. On "
-                "several nodes, its loss may be higher than on one machine. A new run uses --adascale"
+                "the run does not use --adascale, because it began without that option. On several nodes, its loss "
+                "may be higher than on one machine. A new run uses --adascale"
             )
         elif self._is_default and self._asked is None:
             self._log.info("the run does not use --adascale, because --scale-lr raises the learning rate already")

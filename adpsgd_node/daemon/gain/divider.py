@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from adpsgd_node.core.gain.division import Offer
-from adpsgd_node.core.gain.signal import Mode
-from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.gain.meter import GainMeter
 from adpsgd_node.model_buffer import Header
 from adpsgd_node.telemetry.log import EventLog
@@ -18,15 +16,14 @@ MAX_LINES = 8
 class Divider:
     """The part of one node's steps."""
 
-    def __init__(self, run: Run, meter: GainMeter, exchange: Callable[[], bool]) -> None:
+    def __init__(self, meter: GainMeter, exchange: Callable[[], bool]) -> None:
         """exchange: starts an exchange without a step, and returns whether the node has a partner for that."""
         self._exchange, self._has_asked = exchange, False
-        self._run, self._meter = run, meter
+        self._meter = meter
         self.shown = (0, 0)
         """The micro-batches in the script's present steps and in whole ones; zeros if they are the same."""
         self._lines = 0
         self._logged_divisor = 1.0
-        self._reported_end = False
         self._log = EventLog("node")
 
     def follow(self, header: Header, now: float) -> int:
@@ -51,13 +48,7 @@ class Divider:
         return part
 
     def _report(self, part: int, whole: int) -> None:
-        """Log a new part, and that a node of an earlier version has ended the dividing."""
-        if self._run.state.divide is Mode.ENDED and not self._reported_end:
-            self._reported_end = True
-            self._log.notice(
-                "the run does not divide the script's steps, because one of its nodes runs an earlier version. For a "
-                "faster run, upgrade all nodes before the next one"
-            )
+        """Log a new part."""
         if whole / part == self._logged_divisor or self._lines == MAX_LINES:
             return
         self._logged_divisor, self._lines = whole / part, self._lines + 1

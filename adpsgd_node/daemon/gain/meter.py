@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from dataclasses import replace
 
 from adpsgd_node.core.gain.controller import Controller
 from adpsgd_node.core.gain.instability import MAX_GAIN, SAFE_GAIN
@@ -19,13 +18,11 @@ from adpsgd_node.ids import NodeId
 
 
 class GainMeter:
-    """Drives one node's controller, as far as the run's mode and the versions of its nodes allow."""
+    """Drives one node's controller, if the run uses the gain."""
 
     def __init__(self, run: Run, swim: Swim, own_change: Callable[[], OwnChange | None]) -> None:
         """`own_change` returns the model's `OwnChange`, or None before the node has a model."""
         self.controller = Controller(swim.self_member.id, swim.progress)
-        self.ended_by = ""
-        """The node of an earlier version with which this node has exchanged; empty: none."""
         self.all_choose_interval = True
         """Whether all nodes with the model could choose the interval of exchanges when they were last counted."""
         self._run, self._swim, self._own_change = run, swim, own_change
@@ -83,13 +80,11 @@ class GainMeter:
         """Learn from the signals of an exchange that has moved the model, and has lasted `steps_during` own steps."""
         if (own_change := self._own_change()) is None:
             return
-        if received is None:  # only earlier versions send none; they train at the script's rate, and count all samples
-            self.ended_by = peer.name
-            self._run.note(replace(self._run.state, adascale=Mode.ENDED))
-            return
-        if received.batch is None and self.divides:  # such a version would take divided steps for whole ones
-            self._run.note(replace(self._run.state, divide=Mode.ENDED))
         self._gain = None
         self.controller.exchanged(
-            peer, sent or GainSignal(), received, steps_during=steps_during, interval_steps=own_change.interval_steps
+            peer,
+            sent or GainSignal(),
+            received or GainSignal(),
+            steps_during=steps_during,
+            interval_steps=own_change.interval_steps,
         )

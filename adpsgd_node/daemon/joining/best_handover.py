@@ -5,8 +5,8 @@
                       <----------------   Fetch(best), as at the run's end
     Offer(hand_over)  ---------------->   KEPT
 
-The staying node announces its copy as an evaluation of its own. So nodes of earlier releases choose and fetch that copy
-like any other best model, although they cannot take one themselves.
+The staying node announces its copy as an evaluation of its own, so the nodes choose and fetch that copy like any
+other best model.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class BestHandover:
             elif response.handover is Handover.FETCHING:
                 silent = 0
             else:
-                return f"{peer.name} runs an earlier version of adpsgd-node"
+                silent += 1
             await asyncio.sleep(POLL_S)
         return f"{peer.name} does not answer"
 

@@ -15,7 +15,6 @@ copied: each node keeps its own.
 from __future__ import annotations
 
 import asyncio
-import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -49,7 +48,7 @@ from adpsgd_node.core.relay import PAUSE_S, call_address
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.config.settings import JoiningConfig
 from adpsgd_node.daemon.joining.peer_offers import PeerOffers
-from adpsgd_node.daemon.joining.tensor_types import check_described, check_probe, check_undescribed, choose_probe
+from adpsgd_node.daemon.joining.tensor_types import check_described
 from adpsgd_node.daemon.joining.transfer import (
     ChunkStream,
     PeerError,
@@ -59,7 +58,7 @@ from adpsgd_node.daemon.joining.transfer import (
     fetching,
 )
 from adpsgd_node.daemon.runtime.driver import Driver
-from adpsgd_node.daemon.runtime.task import Tasks, clean_up, in_thread
+from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import ModelMissingError, SchemaMismatchError, StreamBrokenError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
@@ -86,8 +85,6 @@ Store = Callable[[int, Vector], None]
 
 FETCHED_FILE = "adopted.safetensors"
 """The file in which the trainer gets the frozen and constant tensors that were copied."""
-PROBE_FILE = "adopted.probe"
-"""Holds one tensor of a peer of an earlier version, until its dtype is known."""
 FROZEN_RETRY_S = 0.5
 """Pause before the peers are asked again, after none of them has sent its frozen and constant tensors."""
 
@@ -325,12 +322,9 @@ class FrozenFetcher:
                     )
                 path = self._folder() / FETCHED_FILE
                 own = {each.name: each for each in rest.tensors}
-                # Exchanged tensors are equal in dtype, and so are those with equal digests.
-                shared = {each.dtype for each in rest.tensors if each.exchanged}
-                shared |= {own[name].dtype for name in ours.tensors if name not in theirs and name in own}
                 request = FetchRequest(PROTOCOL_VERSION, self._run_id, model_buffer.layout.schema)
                 try:
-                    await self._fetch(peer, request, [own[name] for name in theirs], ours, different, shared)
+                    await self._fetch(peer, request, [own[name] for name in theirs], ours, different)
                 except (TransportError, WireError) as error:
                     if self._once.due(peer.id, asyncio.get_running_loop().time()):
                         self._log.warning(
@@ -366,19 +360,15 @@ class FrozenFetcher:
         tensors: list[WholeTensor],
         ours: FrozenDigests,
         theirs: FrozenDigests,
-        shared: set[str],
     ) -> None:
         """Fetch the peer's values of these tensors of this node into a safetensors file, with the peer's dtypes.
 
         request: names the run and the model.
-        shared: dtypes that both models are known to have.
         """
-        path, digests, described = self._folder() / FETCHED_FILE, list(theirs.tensors.items()), False
+        path, digests = self._folder() / FETCHED_FILE, list(theirs.tensors.items())
 
         def check(header: FetchHeader) -> None:
-            nonlocal described
-            described = bool(header.tensors)
-            sent = check_described(peer.name, tensors, header.tensors, ours.samples) if described else tensors
+            sent = check_described(peer.name, tensors, header.tensors, ours.samples)
             if sent != self._begun[1]:
                 raise _OtherTypesError(sent)
 
@@ -391,32 +381,7 @@ class FrozenFetcher:
             named = replace(request, tensors=tuple(theirs.tensors))
             await fetch_file(self._transport, call_address(peer), named, path, total, head, check)
 
-        if not theirs.samples:
-            await self._probe(peer, request, tensors, ours, theirs)
         try:
             await fetch_as(self._begun[1] if self._begun[0] == digests else tensors)
         except _OtherTypesError as other:  # the file begins with the dtypes, so it begins again
             await fetch_as(other.tensors)
-        if not described:
-            await in_thread(partial(check_undescribed, peer.name, path, tensors, theirs.tensors, shared))
-
-    async def _probe(
-        self,
-        peer: Member,
-        request: FetchRequest,
-        tensors: list[WholeTensor],
-        ours: FrozenDigests,
-        theirs: FrozenDigests,
-    ) -> None:
-        """Check the dtype of one small tensor of a peer of an earlier version, before gigabytes are fetched in vain."""
-        probed = choose_probe(tensors)
-        if probed is None:
-            return
-        path, request = self._folder() / PROBE_FILE, replace(request, tensors=(probed.name,))
-        most_bytes = 8 * math.prod(probed.shape)  # as float64
-        try:
-            await in_thread(partial(path.unlink, missing_ok=True))
-            await fetch_file(self._transport, call_address(peer), request, path, most_bytes)
-            await in_thread(partial(check_probe, peer.name, path, probed, theirs.tensors[probed.name], ours.samples))
-        finally:
-            await clean_up(partial(path.unlink, missing_ok=True))

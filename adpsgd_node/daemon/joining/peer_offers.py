@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.adoption import Offer, RunProgress
@@ -19,14 +19,13 @@ from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run.best import Best
-from adpsgd_node.core.run.run_state import NOTHING_KNOWN, Run
+from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import MISMATCH_ADVICE, FrozenDigests
 from adpsgd_node.errors import RunMismatchError, SchemaMismatchError, TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.model_buffer.layout import describe_difference
 from adpsgd_node.net.transport import Method, Transport
-from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.model import (
     MAX_LISTED_TENSORS,
@@ -63,8 +62,6 @@ class PeerOffers:
     """Returns the digests of this node's frozen and constant tensors, which must be equal on all nodes."""
     adopt_frozen: Callable[[], bool] = lambda: False
     """Returns whether this node copies frozen and constant tensors that differ, instead of failing with an error."""
-    _silent: set[NodeId] = field(default_factory=set)
-    """Peers of an older version that send no digests, and about which a warning was already logged."""
 
     async def ask(self, members: Sequence[Member], layout: Layout) -> tuple[list[Offer], list[NodeId]]:
         """Ask the members for offers; return the offers, and the members that were asked and gave no usable answer.
@@ -132,7 +129,9 @@ class PeerOffers:
             return None
         self.run.hear(response.run)
         if response.run.generation < self.run.state.generation:
-            return self._outdated(response)
+            # The peer has not heard that the run was reset, so its model and checkpoint do not count. One with a model
+            # is asked again: it will hear of the reset by gossip, and discard both.
+            return None if response.has_model else Offer(response.source, response.phase, has_model=False)
         checkpoint = (
             RunProgress(response.checkpoint_samples, response.checkpoint_steps) if response.has_checkpoint else None
         )
@@ -182,15 +181,6 @@ class PeerOffers:
         Returns False if the peer has to be asked again, as it has not sent its samples.
         """
         peer = response.source
-        if not response.compared and own_digests.tensors and peer not in self._silent:
-            self._silent.add(peer)
-            EventLog("adopt").warning(
-                f"{peer.name} runs an older version of adpsgd-node, so this node cannot check whether both have the "
-                "same frozen parameters and buffers; install the same version of adpsgd-node on both nodes, or make "
-                "sure that both scripts create the same frozen parameters and buffers",
-                peer=peer,
-                tensors=join_names(list(own_digests.tensors)),
-            )
         if response.compared in (b"", own_digests.digest) or self.adopt_frozen():
             return True
         different = await self.differing_tensors(member, own_digests, layout, at_end=False)
@@ -201,22 +191,6 @@ class PeerOffers:
             f"{name_differences(own_digests, different)}: these tensors are not averaged between nodes, so the "
             f"nodes would train two different models; {MISMATCH_ADVICE}"
         )
-
-    def _outdated(self, response: OfferResponse) -> Offer | None:
-        """Return the offer of a peer that has not heard that the run was reset: its model and checkpoint do not count.
-
-        If the peer has a model, return None, so that it is asked again: it will hear of the reset by gossip, and
-        discard its model and checkpoint. A peer of an earlier version never does, which raises `RunMismatchError`.
-        """
-        if not response.has_model:
-            return Offer(response.source, response.phase, has_model=False)
-        if response.run == NOTHING_KNOWN:
-            raise RunMismatchError(
-                f"the run {self.run_id!r} was reset, but {response.source.name} still trains its old model: stop "
-                f"{response.source.name}, install this node's version of adpsgd-node on the machine of "
-                f"{response.source.name}, and start {response.source.name} again"
-            )
-        return None
 
     def _check(self, response: OfferResponse, layout: Layout) -> None:
         """Raise an error if the peer's refusal is final, because the peer has another run or another model."""

@@ -35,12 +35,11 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.model_buffer.rank_memory import RECORDS
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.node_state import Problem
 
 RECONCILE_S = 10.0
 """Longest wait for broken exchanges to be reconciled before the model is copied."""
-LOG_AGAIN_S = 600.0
 MAX_REPAIRS = 3
 """Most times that a node replaces a model with NaN. If NaN keeps coming back, the user has to remove its cause."""
 ANY_SAMPLES = (1 << 62) + 1
@@ -93,7 +92,6 @@ class Renewal:
         self._tasks = tasks
         self._watch = watch
         self._log = EventLog("renew")
-        self._once = OncePer(LOG_AGAIN_S)
 
     @property
     def outdated(self) -> bool:
@@ -185,22 +183,10 @@ class Renewal:
     def stale_peers(self) -> StalePeers:
         """Return the peers that are away or stale, for a node that copies this node's model.
 
-        A rollback is listed under this node's name, where it means nothing to a node of an earlier version.
+        A rollback is listed under this node's name.
         """
         rollback = [(self._swim.self_member.id, self._rollback(), False)] if self._rolled_back else []
         return (*rollback, *self.ages.stale_peers(asyncio.get_running_loop().time()))[:MAX_PASSED_ON]
-
-    def why_shut_out(self, peer: NodeId) -> str:
-        """Return why this node does not exchange with a peer; empty unless the peer is stale and may stay so.
-
-        A stale peer normally copies a model by itself. A peer of an earlier version cannot, and must be restarted.
-        """
-        contact, now = self._swim.contacts.of(peer), asyncio.get_running_loop().time()
-        if (contact and contact.report and contact.report.renews) or self.ages.of(peer, now) == FRESH:
-            return ""
-        if contact is None:  # as in a large run: whether it can copy a model is not known yet
-            return f"{peer.name} was away for much of the run, and has not called this node since"
-        return f"{peer.name} was away for much of the run: restart {peer.name}, so that it copies the run's model"
 
     def judge(self, open_: Open) -> Decline | None:
         """Return a `Decline` for a peer's request to exchange if either model is stale; None if neither is.
@@ -210,11 +196,7 @@ class Renewal:
         peer, now = open_.initiator, asyncio.get_running_loop().time()
         self._swim.progress.hear(open_.progress)
         if self.ages.refuses(peer, open_.copied, now):
-            if open_.copied:  # only a peer that can copy a model sets this field
-                return Decline(DeclineReason.STALE, f"the model of {peer.name} has missed much of the run")
-            if self._once.due(peer, now):
-                self._log.warning(f"this node does not average with an old model: {self.why_shut_out(peer)}")
-            return Decline(DeclineReason.QUARANTINED, self.why_shut_out(peer))
+            return Decline(DeclineReason.STALE, f"the model of {peer.name} has missed much of the run")
         if self.ages.is_stale(open_.staleness):
             self.renew(peer)
             return Decline(DeclineReason.BUSY, f"{open_.responder.name} is copying the run's model")

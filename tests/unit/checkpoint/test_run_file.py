@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, decode_run, encode_run, read_run, write_run
+from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.run.best import Best, Choice
 from adpsgd_node.core.run.run_state import Buffers, Finish, RunState, Target
 from adpsgd_node.errors import CheckpointError
@@ -43,6 +44,12 @@ def test_what_a_later_version_adds_is_passed_over_and_what_an_earlier_left_out_r
     assert decode_run(json.dumps(fields).encode()) == RECORD
     del fields["buffers"]
     assert decode_run(json.dumps(fields).encode()).state == replace(STATE, buffers=Buffers.AVERAGED)
+
+
+@pytest.mark.parametrize(("stored", "mode"), [(0, Mode.OFF), (1, Mode.ON), (2, Mode.ON)])
+def test_a_stored_run_goes_on_with_the_modes_with_which_it_began(stored: int, mode: Mode) -> None:
+    fields = json.loads(encode_run(RECORD)) | {"adascale": stored, "divide": stored}
+    assert decode_run(json.dumps(fields).encode()).state == replace(STATE, adascale=mode, divide=mode)
 
 
 @pytest.mark.parametrize(

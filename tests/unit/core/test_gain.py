@@ -187,7 +187,7 @@ def test_only_the_node_that_starts_a_run_from_scratch_decides_its_mode() -> None
     assert RunState().started(5, fresh=True, adascale=True).adascale is Mode.ON
     assert RunState(begun_ms=1).started(5, fresh=True, adascale=True).adascale is Mode.OFF
     assert RunState().started(5, adascale=True).adascale is Mode.OFF
-    assert RunState(adascale=Mode.ON).merge(RunState(adascale=Mode.ENDED)).adascale is Mode.ENDED
+    assert RunState(adascale=Mode.OFF).merge(RunState(adascale=Mode.ON)).adascale is Mode.ON
 
 
 @pytest.mark.parametrize(("asked", "real"), [(AskedTarget(samples=900), True), (AskedTarget(epochs=9), False)])

@@ -91,15 +91,14 @@ def test_a_run_is_finished_until_it_has_a_later_target() -> None:
 def test_the_options_that_began_a_run_do_not_reopen_it_after_an_early_end() -> None:
     begun = RunState(target=Target(1, 10_000))
     ended = begun.with_target(4000)
-    for state in (ended, begun.merge(replace(ended, earlier_target=0))):  # by a peer of an earlier release
+    for state in (ended, begun.merge(replace(ended, earlier_target=0))):  # from a record without it
         over = replace(state, finish=finish(2, 4008))
         assert not over.has_more_to_train(10_000)
         assert over.has_more_to_train(10_001)
         assert not over.with_target(20_000).with_target(6000).merge(over).earlier_target < 20_000
 
 
-def test_a_run_without_a_target_says_so_to_nodes_of_earlier_releases() -> None:
-    """They stop by their own options alone while the revision is 0."""
+def test_a_run_without_a_target_has_a_revision_once_it_has_started() -> None:
     assert NOTHING_KNOWN.started(1).target == Target(1, 0)
     named = RunState(target=Target(1, 1000))
     assert named.started(7).target == named.target
@@ -194,7 +193,7 @@ def test_whoever_has_a_target_gives_it_to_a_run_without_one(founded: RunState) -
     late.hear(founder.state)
     founder.hear(late.state)
     assert founder.state.target.samples == 4000
-    assert founder.state.target > founded.target, "nodes of earlier releases take what is larger"
+    assert founder.state.target > founded.target
 
 
 def test_the_target_of_a_run_holds_against_what_a_later_node_asks() -> None:

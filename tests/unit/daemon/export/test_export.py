@@ -66,15 +66,12 @@ async def test_no_exchange_is_caught_half_way(group: ExportGroup, tmp_path: Path
 
 
 @pytest.mark.parametrize("outbound_only", [False, True])
-async def test_only_a_node_of_an_earlier_version_is_left_out(group: ExportGroup, outbound_only: bool) -> None:
+async def test_no_node_is_left_out(group: ExportGroup, outbound_only: bool) -> None:
     asked, other = await group.add("n0"), await group.add("n1", outbound_only=outbound_only)
-    await group.add("old", knows_exports=False, outbound_only=outbound_only)
     group.start()
     exported = await group.export(asked).run(None, LONG_S)
     assert [part.name for part in exported.parts] == ["n0", "n1"]
-    assert exported.absences == (
-        ("old", "it runs an older version of adpsgd-node: install the same version on all nodes"),
-    )
+    assert exported.absences == ()
     await exchanged(asked, other)
 
 

@@ -28,7 +28,7 @@ class FirstOfFour:
         swim = SimpleNamespace(self_member=self.members[0], progress=progress, live=lambda: self.members)
         self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
         self.meter = meter.GainMeter(self.run, swim, lambda: SimpleNamespace(interval_steps=1))
-        self.divider = Divider(self.run, self.meter, self.start)
+        self.divider = Divider(self.meter, self.start)
         self.started = 0
         self.header = Header(np.zeros(HEADER_BYTES, np.uint8))
         self.header.accumulation = self.header.own_part = 8
@@ -57,15 +57,10 @@ async def test_the_gain_is_that_of_the_larger_step_while_the_part_changes(monkey
     assert (node.part(), node.meter.controller.divisor) == (8, 1)
 
 
-@pytest.mark.parametrize(
-    ("state", "batch", "mode"),
-    [(RunState(), None, Mode.ENDED), (RunState(begun_ms=1, adascale=Mode.ON), 1.0, Mode.OFF)],
-    ids=["peer", "run"],
-)
-async def test_an_earlier_version_keeps_the_steps_whole(state, batch, mode):
-    node = FirstOfFour(state)
-    node.exchange(batch)
-    assert (node.part(), node.header.divides, node.run.state.divide) == (8, 0, mode)
+async def test_a_run_that_began_without_dividing_keeps_the_steps_whole():
+    node = FirstOfFour(RunState(begun_ms=1, adascale=Mode.ON))
+    node.exchange(1.0)
+    assert (node.part(), node.header.divides, node.run.state.divide) == (8, 0, Mode.OFF)
 
 
 @pytest.mark.parametrize(("has_ceiling", "most"), [(True, 128), (False, 6.5)])

@@ -43,7 +43,7 @@ def test_an_optimizer_without_a_gain_is_reported_once_when_a_second_node_trains(
     for nodes in (1, 2, 2):
         gain = Gain.of(nodes, nodes, 1.0)
         controller = SimpleNamespace(estimates=Estimates(), ruled_out=RuledOut.BOTH)
-        meter = SimpleNamespace(gain=lambda g=gain: g, ended_by="", controller=controller)
+        meter = SimpleNamespace(gain=lambda g=gain: g, controller=controller)
         choice.update(meter, averages=True)
         warnings.append(caplog.text.count("cannot be scaled"))
     assert warnings == [0, 1, 1]

@@ -157,19 +157,9 @@ async def test_nothing_is_sent_if_a_staying_node_has_a_better_model(group: Group
     assert not caplog.text
 
 
-async def test_a_peer_of_an_earlier_release_is_passed_over(group: Group, caplog) -> None:
-    leaver, earlier, taker = await group.add(3)
-    earlier.donor.donor.take_best = None
-    leaver.evaluate(3.0)
-    await leaver.leave()
-    assert (taker.folder / PEER_BEST_FILE).exists()
-    assert not caplog.text
-
-
 @pytest.mark.parametrize(
     ("obstacle", "reason"),
     [
-        ("release", "n1 runs an earlier version"),
         ("joining", "no other node has begun to train"),
         ("model", "only one of the two models has"),
         ("disk", "cannot write"),
@@ -179,9 +169,7 @@ async def test_a_node_warns_once_if_no_peer_can_take_its_model(
     group: Group, caplog, obstacle: str, reason: str
 ) -> None:
     leaver, stayer = await group.add(2)
-    if obstacle == "release":
-        stayer.donor.donor.take_best = None
-    elif obstacle == "joining":
+    if obstacle == "joining":
         stayer.enter(Phase.INITIALIZING)
     elif obstacle == "model":
         stayer.donor.rest = FrozenTensors(tensors=(WholeTensor("v", "uint8", (SIZE,)),))

@@ -47,18 +47,6 @@ async def test_another_frozen_tensor_is_refused_by_name_unless_the_node_takes_it
         assert [offer.has_model for offer in offers] == [True]
 
 
-async def test_with_a_peer_that_does_not_say_nothing_is_compared_and_the_log_says_so_once(
-    group: DonorGroup, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    await group.add()
-    asking = peer_offers(group, HERE)
-    for _ in range(2):
-        offers, _silent = await asking.ask(group.members, group.layout)
-        assert offers[0].has_model
-    said = capsys.readouterr().err + caplog.text
-    assert said.count("n0 runs an older version") == 1
-
-
 async def test_at_the_end_what_differs_then_is_named(group: DonorGroup) -> None:
     giver = await group.add()
     giver.begun_with, giver.ended_with = HERE, THERE

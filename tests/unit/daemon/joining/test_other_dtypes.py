@@ -25,7 +25,6 @@ from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.tensors.inventory import take_inventory
-from adpsgd_node.wire.model import FetchHeader
 from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode
 from support.quantized import EightBit, FourBit, Plain, Tuned, digests_of, saved
@@ -52,14 +51,11 @@ class Joiner:
             initial_digests=lambda: self.training.initial_digests,
         )
 
-    async def meet(self, theirs: nn.Module, *, released: bool = False) -> DonorNode:
+    async def meet(self, theirs: nn.Module) -> DonorNode:
         peer = await self.group.add(bytes_per_s=1 << 30)
         peer.folder = self.folder / "peer"
         peer.rest = saved(theirs, peer.folder)
         peer.begun_with = peer.ended_with = digests_of(theirs)
-        if released:
-            peer.begun_with = FrozenDigests(peer.begun_with.tensors)
-            peer.tamper = lambda frame: replace(frame, tensors=()) if isinstance(frame, FetchHeader) else frame
         return peer
 
     async def adopt(self) -> Path | None:
@@ -123,29 +119,3 @@ async def test_a_tensor_of_another_shape_is_refused_though_it_has_as_many_bytes(
     await joiner.meet(Tuned(Plain))
     with pytest.raises(SchemaMismatchError, match=r"bfloat16\[160, 640\] in this script and bfloat16\[320, 320\] in"):
         await joiner.adopt()
-
-
-@pytest.mark.parametrize("kind", [Plain, FourBit])
-@pytest.mark.parametrize(("ours", "theirs"), [("float16", "bfloat16"), ("float32", "float16"), ("bfloat16", "float32")])
-async def test_a_released_donor_with_another_dtype_is_refused(kind, ours: str, theirs: str, tmp_path: Path) -> None:
-    joiner = Joiner(Tuned(kind, getattr(torch, ours)), tmp_path)
-    await joiner.meet(Tuned(kind, getattr(torch, theirs)), released=True)
-    with pytest.raises(SchemaMismatchError, match=rf" {ours} in this script and (from )?{theirs} on n0, .* older"):
-        await joiner.adopt()
-
-
-async def test_each_tensor_of_a_released_donor_is_checked(tmp_path: Path) -> None:
-    joiner, theirs = Joiner(Tuned(Plain, seed=1), tmp_path), Tuned(Plain)
-    theirs.base[1].half()
-    await joiner.meet(theirs, released=True)
-    with pytest.raises(SchemaMismatchError, match=r"base\.1\.weight is bfloat16 in this script and float16 on n0"):
-        await joiner.adopt()
-
-
-async def test_a_released_donor_with_the_same_dtype_is_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("adpsgd_node.checkpoint.frozen_file.COPY_BYTES", 1000)  # the digest's sample spans parts
-    model, theirs = Tuned(Plain, seed=1), Tuned(Plain)
-    joiner = Joiner(model, tmp_path)
-    await joiner.meet(theirs, released=True)
-    await joiner.adopt()
-    assert torch.equal(model.base[1].weight, theirs.base[1].weight)

@@ -126,7 +126,6 @@ async def test_peers_copy_a_reloaded_model_only_if_they_have_averaged_with_the_r
     )
     decline = one.renewal.judge(open_)
     assert (decline and decline.reason) == (DeclineReason.STALE if stale else None)
-    assert not one.renewal.why_shut_out(PEER.id)
 
 
 async def test_a_node_that_copies_a_rollback_passes_it_on(pair: list[Trained]) -> None:

@@ -13,7 +13,6 @@ from adpsgd_node.core.assignment.lanes import Gift, LaneReport
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
-from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.wire.samples import SampleNews, encode_sample_news
 from support.memory_net.fault import LinkFault
 from support.sample_group import BATCH, SampleGroup, SamplingNode
@@ -176,23 +175,6 @@ async def test_a_node_alone_counts_the_repeats_of_an_earlier_epoch_as_its_loop_h
     group = SampleGroup(SIZE // 5, 3)
     await with_a_kill(group, "ab", "b")
     assert group.total == group.target
-
-
-@in_virtual_time
-async def test_a_node_of_an_earlier_release_makes_the_others_divide_evenly(
-    capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    group = SampleGroup(SIZE)
-    ours = [await group.add("a", 0.05), await group.add("b", 0.05)]
-    await group.add("old", 0.05, earlier_release=True)
-    await asyncio.sleep(10.0)
-    for node in ours:
-        assert node.model_buffer.header.assigned.supply is Supply.NONE
-        node.training_task.cancel()
-    await group.end()
-    said = capsys.readouterr().err + caplog.text
-    assert said.count("old runs an earlier version of adpsgd-node") == 2, "each of the two says it once"
-    assert said.count("does not train on all of it in each epoch") == 2
 
 
 @in_virtual_time

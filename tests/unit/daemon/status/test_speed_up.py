@@ -94,10 +94,9 @@ def test_the_speed_up_includes_the_cost_and_counts_samples_as_the_run_does() -> 
     assert Training(TWO, Cost(0.01), extra=0).speed_up.present == pytest.approx(1.98)
 
 
-@pytest.mark.parametrize("mode", [Mode.OFF, Mode.ENDED])
-def test_a_run_without_the_gain_has_no_speed_up(mode: Mode) -> None:
+def test_a_run_without_the_gain_has_no_speed_up() -> None:
     training = Training(TWO, Cost(0.5))
-    training.node.run.state.adascale = mode
+    training.node.run.state.adascale = Mode.OFF
     training.go_on(100)
     assert math.isnan(training.speed_up.present)
     assert training.speed_up.summary() == ""
