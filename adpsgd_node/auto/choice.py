@@ -70,11 +70,10 @@ def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
 
 
 def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
-    """Return what version 0.3.0 chose, which a run that began under that version must keep.
+    """Return the choice of a stored run without an order seed (`NO_SEED`), which such a run must keep.
 
-    Unlike `choose`, that version could name a model after a loop variable, and exchanged no parameter that was frozen
-    at the first step. Like version 0.4.0, it took an EMA wrapper with buffers for the model. The arguments are those of
-    `choose`.
+    Unlike `choose`, this can name a model after a loop variable, exchanges no parameter that is frozen at the first
+    step, and takes an EMA wrapper with buffers for the model. The arguments are those of `choose`.
     """
     if model is not None:
         return Choice(model)
@@ -178,9 +177,9 @@ def join_with(
 ) -> tuple[Node, nn.Module]:
     """Join the run; return the node and the model with which it has joined.
 
-    A run that began under version 0.3.0 must keep the tensors that version 0.3.0 chose, and their names. Only the run's
-    checkpoints and peers know whether it is such a run, so the earlier choice is tried if they reject `choice`. The
-    checkpoint of a later run does not reject a script that only averages more of its frozen parameters.
+    A stored run may have the tensors and names of `choose_as_released`, and must keep them. Only the run's checkpoints
+    and peers know whether it is such a run, so that choice is tried if they reject `choice`. The checkpoint of any
+    other run does not reject a script that only averages more of its frozen parameters.
 
     trainer_model: the `model` that was given to `choose`.
     options: further arguments of `join`.

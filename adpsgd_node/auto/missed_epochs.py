@@ -45,7 +45,7 @@ class MissedEpochs:
         self._has_trained = False
         """Whether the script has had an epoch since it last started."""
         self._read()
-        # A killed script has not stored its last epochs, nor has one of an earlier release.
+        # A killed script has not stored its last epochs.
         self._end = max(self._end, loop.check.epoch_before_restart, loop.restored.saved_epochs or 0)
 
     def note(self, this: Pass) -> None:

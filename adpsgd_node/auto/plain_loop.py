@@ -358,7 +358,7 @@ class ScriptWatch:
         return loop_of(self._node)
 
     def _follow_counters(self, loop: Loop, reading: Reading) -> None:
-        """Let the script's counters follow the run, unless the user or the run's first version says otherwise."""
+        """Let the script's counters follow the run, unless the user or the run's state says otherwise."""
         if loop.follows_counters and NO_COUNTER not in auto_options().counter:
             loop.drive_by(CounterDriver(loop, reading, self._mark_busy, len(self._of_run)))
 

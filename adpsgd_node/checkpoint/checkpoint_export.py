@@ -46,7 +46,7 @@ def export_checkpoint(checkpoint: Checkpoint, path: Path) -> tuple[Path, tuple[s
 
 
 def _stored_specs(model: Path) -> tuple[TensorSpec, ...]:
-    """Return the tensors of a checkpoint that does not list them, such as one of an earlier version."""
+    """Return the tensors of a checkpoint that does not list them."""
     entries = {name: entry for name, entry in read_header(model)[0].items() if name != "__metadata__"}
     return tuple(
         TensorSpec(name, tuple(entry["shape"]), "float32", Segment.PARAMETERS) for name, entry in entries.items()

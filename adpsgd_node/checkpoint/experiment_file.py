@@ -1,7 +1,7 @@
 """Store what a run is an experiment of in `experiment.json`, in the node's output folder.
 
-The file names the script's files and options, with digests in place of their contents and values. Runs of version 0.5.0
-and earlier have none.
+The file names the script's files and options, with digests in place of their contents and values. A stored run may lack
+the file.
 """
 
 from __future__ import annotations

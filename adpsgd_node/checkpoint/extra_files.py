@@ -1,7 +1,7 @@
 """Name, encode and decode the small files that a checkpoint has beside its manifest.
 
-The manifest cannot hold their content, because released programs refuse a manifest with further fields. Decoding raises
-`CheckpointError`. The names of the files in which a trainer hands its state to its daemon are here too.
+The manifest cannot hold their content, because its format has a fixed set of fields. Decoding raises `CheckpointError`.
+The names of the files in which a trainer hands its state to its daemon are here too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from adpsgd_node.ids import MAX_BOOT, NodeId, valid_name
 from adpsgd_node.wire.limits import MAX_COUNT, MAX_TOTAL
 
 OUTBOUND_FILE = "outbound-only.json"
-"""Names of the members that nobody could call: released programs call every member that the manifest lists."""
+"""Names of the members that nobody could call, which the manifest does not list."""
 MAX_OUTBOUND_BYTES = 1 << 20
 
 SAMPLES_FILE = "samples.json"

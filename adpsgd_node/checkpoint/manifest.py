@@ -3,8 +3,8 @@
 The manifest is written last, so a checkpoint that has one is complete. It also shows damage to itself: its text must
 equal what `encode_manifest` returns for its content, byte for byte, and that includes a digest over all other lines.
 
-A manifest of format 1 may list only two files, and released programs refuse any other. `beside.json` lists further
-files in the same way. A checkpoint without it is complete too, and the manifest never mentions it.
+A manifest of format 1 may list only two files. `beside.json` lists further files in the same way. A checkpoint
+without it is complete too, and the manifest never mentions it.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from adpsgd_node.kernels import _fused
 from adpsgd_node.kernels.kernels import Bits, Codes, Commit, Dither, Kernels, Quantized, Sums, Vector
 
 if not hasattr(_fused, "outer_step_with_lead"):  # an editable installation keeps its binary until pip runs again
-    raise ImportError("the compiled kernels are those of an earlier release")
+    raise ImportError("the compiled kernels are older than their source")
 
 
 class CompiledKernels(Kernels):

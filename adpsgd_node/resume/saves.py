@@ -99,8 +99,6 @@ def find_save(saves: Sequence[Save], weights: str, optimizer: str) -> Save | Non
 
 def _line(save: Save) -> str:
     fields = {"format": FORMAT, **asdict(save)}
-    if not save.is_in_pass:  # version 0.7.0 ignores a line with this field
-        del fields["is_in_pass"]
     # The line break comes first, so that a line which a kill has cut off does not damage the next one.
     return "\n" + json.dumps(fields, separators=(",", ":"))
 

@@ -25,7 +25,7 @@ shuffles, and rank 0 has none."""
 
 Agree = Callable[[Callable[[], int]], int | None]
 """A function that returns the run's seed, given a function that returns the script's own seed. It returns None if the
-run began under a release whose order has no seed."""
+run is a stored one whose order has no seed."""
 
 _BYTES = 4
 """numpy.random.seed takes no more than 32 bits."""

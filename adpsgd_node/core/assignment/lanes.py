@@ -1,7 +1,7 @@
 """Share data that can only be read forward, such as a stream, among nodes of different speeds.
 
 Every node reads all rows, and trains those of its *lane*: of n nodes, the one with index i has the rows whose number
-in the pass is i modulo n. That needs no message, and is all that nodes of earlier releases do.
+in the pass is i modulo n. That needs no message.
 
 The protocol for indexed data does not fit here, as it may assign positions that a reader has passed. Instead, a node
 that would fall behind makes a *gift*: it leaves a stretch of its lane to a faster node. The stretch lies a few seconds

@@ -52,7 +52,7 @@ class Reservation:
     heir: NodeId | None = None
     """The node that inherits `held`, once this node has left the run; None if it has not left."""
     counted: int | None = None
-    """Samples that the node had added to the run's progress at this time; None if its version does not say."""
+    """Samples that the node had added to the run's progress at this time; None if that is not known."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ which is the later knowledge.
 from __future__ import annotations
 
 NO_SEED = 0
-"""The run began under release 0.3.0 or an earlier one, whose order follows from the run's name alone."""
+"""A stored run without a seed, whose order follows from the run's name alone."""
 OPEN_SEED = 1
 """The run has begun, and no node has fixed its seed yet."""
 _FIXED = 2

@@ -11,7 +11,7 @@ Moves of other exchanges that ended while the two met count as moves since.
 Each node accounts for its own moves: an edge is close when `distance + own moves <= tolerance / (2 * diameter)`. When
 all nodes find all their edges close, neighbors are within tolerance / diameter of each other, and any two nodes are
 within the tolerance. Any connected graph will do, so a sparse one is used (`partners`). A node also accounts to every
-other node that it has met, as that node may rely on it: earlier releases have all nodes as neighbors.
+other node that it has met, as that node may rely on it: one with a partner in quarantine has all as neighbors.
 
 Averaging never leaves the convex hull of the models, so models that are this close stay close. Only exchanges that
 overlap may leave the hull, by a fraction of the remaining distance; the factor 2 allows for that.

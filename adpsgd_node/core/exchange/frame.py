@@ -110,7 +110,7 @@ class Open:
     staleness: Staleness = FRESH
     """When the responder's model is stale."""
     gain: GainSignal | None = None
-    """None: the initiator's version does not know the gain."""
+    """None: the initiator sends nothing for the gain."""
     pieces: int = 0
     """The whole model is sent in so many pieces (`pieces.py`), if the responder supports that; 0: in chunks."""
 

@@ -177,7 +177,7 @@ class Controller:
 
         While the part changes, `gain` is that of the larger step, so give the script the gain before this value.
         """
-        # Only an exchange shows how fast the link is, and whether the peer's version can divide.
+        # Only an exchange shows how fast the link is.
         nodes = self._nodes if may_divide and self.has_exchanged else 1
         if nodes == 1:
             self._part = offer.whole

@@ -23,7 +23,7 @@ class SelfReport:
     problem: str = ""
     """What keeps it from taking part fully; empty if nothing does."""
     problem_kind: str = ""
-    """Kind of that problem, as in the metric `adpsgd_problem`; empty if there is none, or its version sends none."""
+    """Kind of that problem, as in the metric `adpsgd_problem`; empty if there is none."""
     stalled: bool = False
     """Whether its script has made no step for far longer than usual."""
     busy: str = ""
@@ -37,7 +37,7 @@ class SelfReport:
     renews: bool = False
     """Whether its version copies a model if its own is found stale."""
     rates: tuple[RateSpan, ...] = ()
-    """Its script's latest learning rates, oldest first; empty if it has too few, or its version sends none."""
+    """Its script's latest learning rates, oldest first; empty if it has too few."""
     batch: int = 0
     """The size of its script's step, which may explain another rate; 0: not known."""
 
@@ -48,7 +48,7 @@ class Contact:
 
     at: float
     report: SelfReport | None
-    """Its latest report about itself; None: its version sends none."""
+    """Its latest report about itself; None: it has sent none yet."""
 
 
 class Contacts:

@@ -55,7 +55,7 @@ class Handover(enum.IntEnum):
     """A node's answer to a leaving one that asks it to keep the best model. The numbers are those of the schema."""
 
     UNKNOWN = 0
-    """It was not asked, or is of a version that cannot take the model."""
+    """It was not asked."""
     FETCHING = 1
     KEPT = 2
     """It has this model, or a better one."""

@@ -17,8 +17,8 @@ MAX_PROGRESS_ENTRIES = 8192
 """Maximum number of boots that a run counts. Further ones are not counted; `ProgressCounter.refused` says how many."""
 
 SCRIPT_CHECKPOINT = NodeId("script-checkpoint", 0)
-"""The entry for what a script had trained before the run began. All nodes write the same entry, so it counts once, and
-nodes of earlier releases pass it on like any other. No node has the boot number 0."""
+"""The entry for what a script had trained before the run began. All nodes write the same entry, so it counts once.
+No node has the boot number 0."""
 
 READINGS = 12
 """Number of counter updates from which a node's speed is computed."""

@@ -196,7 +196,7 @@ class GossipDriver:
             return (
                 f"{self.identity.name} and {join_names(self.reach.cut_off)} never average their models: they run "
                 "with --outbound-only, so they cannot connect to each other, and no running node can relay between "
-                "them. Start one more node of this version, without --outbound-only"
+                "them. Start one more node, without --outbound-only"
             )
         if self._config.pairing is PairingName.ANY or self.all_stopped():
             return ""  # after the last step every node starts exchanges anyway

@@ -114,7 +114,7 @@ class FinalAveraging(Ending):
             return (partner,)
         if called or gossip.identity.name not in gossip.outbound_only:
             return called
-        # Neighbors cannot ask for this node's model. One of an earlier release must meet it without being a partner.
+        # Neighbors cannot ask for this node's model. One whose partner is in quarantine must meet it, too.
         edges = self._edges()
         waiting = [n for n in gossip.neighbors if gossip.members[n].phase is Phase.SETTLING and not gossip.paused(n)]
         return (*(name for name in waiting if name in edges), *[name for name in waiting if name not in edges][:1])

@@ -73,7 +73,7 @@ class GainMeter:
     def signal(self, chunks: range) -> GainSignal:
         """Return what to send with an exchange of these chunks."""
         if not self.in_use or (own_change := self._own_change()) is None:
-            return GainSignal(batch=1.0)
+            return GainSignal()
         return own_change.signal(chunks, self.controller)
 
     def note(self, peer: NodeId, sent: GainSignal | None, received: GainSignal | None, steps_during: int) -> None:

@@ -48,7 +48,7 @@ async def load_finished_model(node: DaemonNode, engine: ExchangeIO) -> None:
         return
     try:
         specs = await in_thread(partial(checkpoint.decode_extra, SPEC_FILE, MAX_SPEC_BYTES, decode_specs))
-        if specs is None:  # the checkpoint is from an earlier version
+        if specs is None:  # the checkpoint does not list its tensors
             return
         model_buffer, _ = node.training.attach(specs)
     except AdpsgdError as error:

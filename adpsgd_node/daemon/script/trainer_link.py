@@ -347,7 +347,7 @@ def _remove_leftovers(place: Path, prefix: str) -> None:
             folder = _lock(path.parent)
             try:
                 os.unlink(_SOCKET, dir_fd=folder)  # another user could replace the folder by a link meanwhile
-                with contextlib.suppress(FileNotFoundError):  # earlier versions have no pipe
+                with contextlib.suppress(FileNotFoundError):  # the daemon was killed before it made the pipe
                     os.unlink(PIPE, dir_fd=folder)
             finally:
                 os.close(folder)

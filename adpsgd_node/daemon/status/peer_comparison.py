@@ -33,7 +33,7 @@ MAX_WARNED = 4096
 """Most differences of which it is remembered that a warning has named them."""
 
 _CODE, _SCRIPT = "code", "script"
-"""Names in `SelfReport.trains`: the fingerprint of `ProjectCode`, and the digest that 0.4.0 has in its place."""
+"""Names in `SelfReport.trains`: the fingerprint of `ProjectCode`, and the digest of the script's file."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,7 @@ class RateComparison:
                 self._log.warning(self.problem)
 
     def _compare(self, report: SelfReport) -> ComparedRates | None:
-        if not report.rates:  # the peer has just begun, or its version reports none
+        if not report.rates:  # the peer has just begun
             return None
         own = self._training.batch
         return self._training.rates.compare(report.rates, report.batch / own if report.batch and own else 1.0)

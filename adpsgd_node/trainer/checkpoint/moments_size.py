@@ -34,7 +34,7 @@ def of(optimizer: Optimizer) -> float:
 
 
 def loaded(optimizer: Optimizer, size: object) -> None:
-    """Record that an optimizer has got other moments. size: as their file states it; earlier versions state none."""
+    """Record that an optimizer has got other moments. size: as their file states it, if it does."""
     steps = next((state.get("step", math.inf) for state in optimizer.state.values() if isinstance(state, dict)), 0)
     try:
         size, steps = float(str(size or 1)), float(steps)

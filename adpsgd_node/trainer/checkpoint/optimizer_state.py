@@ -32,7 +32,7 @@ _RATES = ("lr", "initial_lr", "max_lr", "min_lr")
 _SCHEDULE = "whole schedule"
 """Key, among the given settings, of a digest of the schedulers' settings."""
 _SCHEDULE_NUMBERS = "schedule"
-"""Key of a digest of only the schedulers' numbers, without lists and texts. Releases up to 0.3.0 stored only this
+"""Key of a digest of only the schedulers' numbers, without lists and texts. A checkpoint may have only this
 digest."""
 _RESUMED = "resumed by the script"
 """Key that marks given settings which come from a checkpoint of the script's own, and so from within its schedule."""
@@ -191,7 +191,7 @@ def _digest(text: str) -> str:
 def _script_digest() -> list[str]:
     """Return a digest of the script's file, whatever its line endings; nothing without a file.
 
-    Version 0.4.0 compares only this digest. Later ones compare all of `trainer.reporting.imported_code` in its place.
+    Nodes compare this digest if they cannot compare all of `trainer.reporting.imported_code`.
     """
     try:
         text = Path(sys.modules["__main__"].__file__ or "").read_bytes()
@@ -325,7 +325,7 @@ def stored_last_step(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def restore_last_step(optimizer: Optimizer, stored: Any, *, with_rates: bool) -> None:
-    """Restore a result of `stored_last_step`. Anything else is ignored, as checkpoints of 0.3.0 have no such step.
+    """Restore a result of `stored_last_step`. Anything else is ignored, as a checkpoint may have no such step.
 
     with_rates: False if the script's learning rate has changed since the checkpoint. The saved rates are then dropped.
     """

@@ -84,7 +84,7 @@ def capture(
     lent: return the optimizers' own host tensors instead of copies. Use it only if no step follows before the state is
         written.
     take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
-    averages: the script's moving averages of the weights. Earlier versions ignore their entry.
+    averages: the script's moving averages of the weights.
     """
     take = partial(_take, late, lent, take_sharded or _refuse)
     return {
@@ -424,7 +424,7 @@ def _take(late: list[torch.Tensor] | None, lent: bool, take_sharded: Take, tenso
 def read_state(path: str, *, mmap: bool = False) -> Any:
     """Return the content of the file, with its tensors on the CPU. Raises what `torch.load` raises.
 
-    Releases up to 0.3.0 pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
+    A stored file may have pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
     With `weights_only`, torch refuses such a file, so the few functions that rebuild these scalars are allowed while
     the file is read.
 

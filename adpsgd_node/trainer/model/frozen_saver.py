@@ -310,7 +310,7 @@ class FrozenSaver:
 
         reshaped: names of buffers whose shape had changed during training; they get that shape again.
         """
-        # Checkpoints of version 0.4.0 and earlier also have the small parts of quantized weights here.
+        # A stored checkpoint may also have the small parts of quantized weights here.
         wanted = [each for each in (*self._small, *self._trained, *self._own, *self._quantized) if each.name in stored]
         found = current_tensors(wanted)
         for each in wanted:

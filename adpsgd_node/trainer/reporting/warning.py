@@ -61,7 +61,7 @@ def _send(warning: ScriptWarning) -> bool:
             os.write(pipe, encode(warning))
         finally:
             os.close(pipe)
-    except (OSError, WireError):  # the daemon has ended, is of an earlier version, or has let the pipe fill up
+    except (OSError, WireError):  # the daemon has ended, or has let the pipe fill up
         return False
     return True
 
