@@ -13,12 +13,12 @@ import bisect
 import functools
 import itertools
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 
 from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.order_seed import SEEDS
@@ -26,13 +26,13 @@ from adpsgd_node.core.assignment.ranges import Ranges
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.assigned_samples import Positions
+from adpsgd_node.trainer.data.ordered_indices import Computed, EvenStarts, ordered_items
 from adpsgd_node.trainer.data.sampler_epochs import (
     DIGESTED_BATCHES,
     EPOCH_NAMES,
     CutSampler,
     epochs_of,
     group_length,
-    is_of_torch,
     items_of,
     key_of,
     nested,
@@ -105,6 +105,10 @@ class Order(ABC):
         while self.skip(positions) or positions.ready():
             if positions.ready():
                 yield self.indices(self.cut(positions))
+
+    def first_epoch(self) -> Sequence[Any]:
+        """Return the indices of all batches of epoch 0."""
+        return list(self.whole(0))
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
         """Give one batch to each node, from position `cursor` on; for a daemon that assigns no positions.
@@ -239,7 +243,7 @@ class SamplerOrder(Order):
         first, count = self._epochs.first, 1 if self._sharded else rank.count
         self._repeats = 1
         """Batches in a group of repeats; 1 if the sampler does not repeat its batches."""
-        if seed is not None:
+        if seed is not None and not isinstance(first, Computed):
             self._repeats = group_length(lambda number: key_of(first[number * count]), -(-len(first) // count))
         self.size = 0
         batches, starts = self._epoch(0)
@@ -261,7 +265,11 @@ class SamplerOrder(Order):
         return tuple(spans)
 
     def indices(self, spans: Spans) -> Any:
-        return self._find(spans[0].start)[0]
+        batches, _ = self._epoch(spans[0].start // self.size)
+        return batches[self._find(spans[0].start)[0]]
+
+    def first_epoch(self) -> Sequence[Any]:
+        return self._epoch(0)[0]
 
     def rest_of_group(self, position: int) -> int:
         epoch, offset = divmod(position, self.size)
@@ -287,18 +295,20 @@ class SamplerOrder(Order):
         starts = self._epoch(epoch)[1]
         return epoch * self.size + starts[number * (len(starts) - 1) // self.length]
 
-    def _find(self, position: int) -> tuple[Any, bool, int]:
-        """Return the batch that has `position`, whether the batch begins there, and its length from there on."""
+    def _find(self, position: int) -> tuple[int, bool, int]:
+        """Return the number of the batch at `position`, whether it begins there, and its length from there on."""
         epoch, offset = divmod(position, self.size)
-        batches, starts = self._epoch(epoch)
-        number = bisect.bisect_right(starts, offset) - 1
-        return batches[number], starts[number] == offset, starts[number + 1] - offset
+        starts = self._epoch(epoch)[1]
+        number = starts.batch_at(offset) if isinstance(starts, EvenStarts) else bisect.bisect_right(starts, offset) - 1
+        return number, starts[number] == offset, starts[number + 1] - offset
 
-    def _list(self, epoch: int) -> tuple[list[Any], list[int]]:
+    def _list(self, epoch: int) -> tuple[Sequence[Any], Sequence[int]]:
         """Return this rank's batches of an epoch, and their offsets in the epoch, followed by the epoch's size."""
         batches = self._epochs.batches(epoch)
         if not batches:
             raise ConfigError("the training loader yields no batch: give it more samples, or set drop_last=False")
+        if isinstance(batches, Computed):
+            return self._compute(batches)
         count, lengths = self._rank.count, [max(1, len(items_of(batch))) for batch in batches]
         if self._sharded:
             lengths = [length * count for length in lengths]
@@ -314,6 +324,18 @@ class SamplerOrder(Order):
             # This epoch has more or fewer samples than the first, but all epochs must have equally many positions.
             starts = [start * self.size // starts[-1] for start in starts]
         return batches, starts
+
+    def _compute(self, batches: Computed) -> tuple[Sequence[Any], EvenStarts]:
+        """Like `_list`, but in constant memory, for batches that are all equally long except the last."""
+        count, index = self._rank.count, self._rank.index
+        batch, last = len(items_of(batches[0])), len(items_of(batches[-1]))
+        samples = batch * (len(batches) - 1) + last
+        own = batches
+        if self._sharded:
+            samples *= count
+        elif count > 1:
+            own = Computed(-(-len(batches) // count), lambda number: batches[(number * count + index) % len(batches)])
+        return own, EvenStarts(batch * count, samples, self.size or samples)
 
 
 def order_of(
@@ -334,7 +356,7 @@ def order_of(
             if split and _shuffles(sampler, loader.dataset, rank):
                 sampler = BatchSampler(sampler.sampler, sampler.batch_size // rank.count, sampler.drop_last)
     # A loader without shuffling, such as one for validation, must not fix the seed for the training loader.
-    seed = 0 if _is_sequential(sampler) else agree(lambda: _script_seed(loader, sampler, rank))
+    seed = 0 if ordered_items(sampler) is not None else agree(lambda: _script_seed(loader, sampler, rank))
     size = length_of(loader.dataset)
     if size and loader.batch_sampler is not None and _shuffles(sampler, loader.dataset, rank):
         return ShuffledOrder(size, sampler.batch_size, run, rank, drop_last=sampler.drop_last, seed=seed)
@@ -362,13 +384,6 @@ def _shuffles(batches: Any, data: Any, rank: DataParallelRank) -> bool:
         return bool(sampler.shuffle) and sampler.num_replicas == rank.count and length_of(sampler.dataset) == len(data)
     plain = type(sampler) is RandomSampler or type(sampler).__name__ == "SeedableRandomSampler"  # Accelerate's
     return plain and not sampler.replacement and sampler.num_samples == length_of(sampler.data_source) == len(data)
-
-
-def _is_sequential(sampler: Any) -> bool:
-    """Return whether a sampler is known to use no random numbers."""
-    *_, inner = nested(sampler)
-    unshuffled = type(inner) is SequentialSampler or (type(inner) is DistributedSampler and not inner.shuffle)
-    return unshuffled and is_of_torch(sampler)
 
 
 def _script_seed(loader: DataLoader[Any], sampler: Any, rank: DataParallelRank) -> int:

@@ -22,7 +22,7 @@ class RestOrder(ShuffledOrder):
         super().__init__(size, batch, run="")
         self.digest = 0  # the other nodes may have resumed elsewhere
         self.rest_size = rest.size
-        self._batches = list(rest.whole(0))
+        self._batches = rest.first_epoch()
 
     def indices(self, spans: Spans) -> Any:
         number = spans[0].start % self.size // self.batch

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
+from adpsgd_node.trainer.data.ordered_indices import ordered_items
 from adpsgd_node.trainer.randomness import random_states, seeded, set_random_states
 from adpsgd_node.trainer.seeds import seed_of
 
@@ -82,10 +83,10 @@ class SamplerEpochs:
         self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
         """The attributes that the sampler changes itself while it is iterated, by depth and name."""
         self._start, self._at_start = copy_of(sampler, data) if self.in_turn else None, _attributes(sampler)
-        self._turns: Iterator[tuple[int, list[Any]]] = iter(())
+        self._turns: Iterator[tuple[int, Sequence[Any]]] = iter(())
         self._next_turn = 0
 
-    def batches(self, epoch: int) -> list[Any]:
+    def batches(self, epoch: int) -> Sequence[Any]:
         """Return the batches of an epoch."""
         if epoch == 0:
             return self.first
@@ -119,7 +120,7 @@ class SamplerEpochs:
             _reseed(used, seed, 0)
             return digest_of(used) != digest_of(self.first)
 
-    def _all_in_turn(self) -> Iterator[list[Any]]:
+    def _all_in_turn(self) -> Iterator[Sequence[Any]]:
         """Yield the batches of each epoch from one copy of the sampler."""
         sampler, rest, known = copy_of(self._start, self._data), None, self._at_start
         for epoch in itertools.count():
@@ -133,19 +134,22 @@ class SamplerEpochs:
             batches, rest = self._list(sampler, epoch, rest)
             yield batches
 
-    def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[list[Any], _Rest | None]:
+    def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[Sequence[Any], _Rest | None]:
         """Return the batches of an epoch, and what the sampler has left, which is None if the sampler has ended.
 
         rest: what an endless sampler had left after the previous epoch. This epoch continues from there.
         """
         seed = seed_of(self._name, "sampler", epoch)
         size, length = length_of(self._data) or MAX_LISTED, length_of(sampler)
+        most = max(MAX_LISTED, 64 * size)
+        if length is not None and length * _batch_size(sampler) <= most and (ordered := ordered_items(sampler)):
+            return ordered, None
         with seeded(seed):
             if rest is None:
                 _reseed(sampler, seed, epoch)
                 rest = [], iter(sampler)
-            stated = None if length is None else length * (getattr(sampler, "batch_size", None) or 1)
-            if stated is not None and stated <= max(MAX_LISTED, 64 * size) and not self.endless:
+            stated = None if length is None else length * _batch_size(sampler)
+            if stated is not None and stated <= most and not self.endless:
                 read, has_ended = _read_beyond(rest[1], length or 0, length_of(self._data) or 0)
                 if has_ended or epoch:
                     return read, None
@@ -178,6 +182,10 @@ def unconsumed(sampler: Any) -> Any:
     """Return a sampler, or an iterator that stands for it if listing its epochs has consumed it."""
     epochs = getattr(sampler, "__dict__", {}).get(_EPOCHS)
     return sampler if epochs is None else epochs.replay()
+
+
+def _batch_size(sampler: Any) -> int:
+    return getattr(sampler, "batch_size", None) or 1
 
 
 def _read_beyond(batches: Iterator[Any], length: int, size: int) -> tuple[list[Any], bool]:
