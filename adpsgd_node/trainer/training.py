@@ -61,6 +61,8 @@ class Restored:
     """See `Go.follows_counters`."""
     edits: int = 0
     """See `Go.edits`."""
+    other_script_folders: tuple[str, ...] = ()
+    """See `Go.other_script_folders`."""
     saved_epochs: int | None = None
     saved_in_pass: bool = False
     is_at_save: bool = False
@@ -82,6 +84,7 @@ class Restored:
             has_donor=bool(go.donor),
             follows_counters=go.follows_counters,
             edits=go.edits,
+            other_script_folders=go.other_script_folders,
             saved_epochs=next(iter(go.saved_epochs), None),
             saved_in_pass=go.saved_in_pass,
             is_at_save=go.is_at_save,

@@ -259,6 +259,8 @@ class Go:
     or earlier."""
     edits: int = 0
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
+    other_script_folders: Annotated[tuple[str, ...], many(AS_IS)] = ()
+    """The `Attached.script_folder` of each other node of the run that has its folder beside this node's."""
     saved_epochs: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""
     saved_in_pass: bool = False

@@ -39,7 +39,15 @@ class Script:
         self, *, before: int = 0, target: int = 0, place: DataParallelRank | None = None, **options: Any
     ) -> adpsgd_node.Node:
         """before: samples that the run has trained. Without `assignment`, the nodes divide each epoch evenly."""
-        names = ("restore", "state_folder", "script_folder", "edits", "target_steps", "header_fields")
+        names = (
+            "restore",
+            "state_folder",
+            "script_folder",
+            "other_script_folders",
+            "edits",
+            "target_steps",
+            "header_fields",
+        )
         of_daemon = [name for name in names if name in options]
         self.daemon = FakeDaemon(**{name: options.pop(name) for name in of_daemon})
         self._patch.setenv("ADPSGD_TRAINER_FD", str(self.daemon.start()))

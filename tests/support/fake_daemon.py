@@ -56,6 +56,7 @@ class FakeDaemon:
     """Folder in which the trainer writes its part of a checkpoint."""
     script_folder: str = ""
     edits: int = 0
+    other_script_folders: tuple[str, ...] = ()
     restore: str = ""
     """The trainer's part of a checkpoint, from which it resumes."""
     target_steps: int = 0
@@ -188,7 +189,13 @@ class FakeDaemon:
             assert self.model_buffer is not None
             self.adopt(self.model_buffer)
         self.send(
-            Go(adopted=self.adopt is not None, donor="n1" if self.adopt else "", restore=self.restore, edits=self.edits)
+            Go(
+                adopted=self.adopt is not None,
+                donor="n1" if self.adopt else "",
+                restore=self.restore,
+                edits=self.edits,
+                other_script_folders=self.other_script_folders,
+            )
         )
 
     def _agree(self) -> None:

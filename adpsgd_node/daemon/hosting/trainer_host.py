@@ -357,7 +357,9 @@ class TrainerHost:
         """Record the script's experiment, and show the script what holds for the whole run."""
         node, training = self._node, self._node.training
         node.session.samples.seed.begin(model_buffer.header.assigned)
-        go = node.checkpointing.restorer.of_script.tell(go, node.run_store.samples)
+        of_script = node.checkpointing.restorer.of_script
+        others = tuple(str(sibling.script_folder.absolute()) for sibling in await in_thread(of_script.siblings))
+        go = replace(of_script.tell(go, node.run_store.samples), other_script_folders=others)
         if self._attached is not None and self._attached.code:
             joined = partial(
                 self.experiment.joined, self._attached, training.script_command, resumes=bool(go.saved_epochs)
