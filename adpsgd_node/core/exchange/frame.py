@@ -133,10 +133,6 @@ class Accept:
     progress: tuple[ProgressEntry, ...] = ()
     round: int = 0
     """The responder's round, as in `Open`."""
-    codes: bool = False
-    """Whether the responder supports codes, as announced by `Open`."""
-    part: bool = False
-    """Whether only the chunks named by `Open` are exchanged."""
     own: bool = False
     """Whether the responder keeps the same buffers to itself."""
     gain: GainSignal | None = None

@@ -73,7 +73,7 @@ class StreamEnded:
 class Initiator(Generic[Sent]):
     """One exchange that this node started, with at most `window` chunks unanswered.
 
-    Chunks are numbered from 0. If the responder accepts a part of the model or pieces, number 0 has the index `first`
+    Chunks are numbered from 0. For a part of the model, or pieces that are accepted, number 0 has the index `first`
     in the model. Pass each chunk's value to `remember_sent` before its answer can arrive.
     """
 
@@ -129,7 +129,7 @@ class Initiator(Generic[Sent]):
                 )
             case Accept() if self.state is InitiatorState.OPENING:
                 self.state = InitiatorState.STREAMING
-                if event.pieces if self._open.pieces else event.part:  # else the responder expects all whole chunks
+                if event.pieces or not self._open.pieces:  # else the responder expects all whole chunks
                     self.first, self.chunk_count = self._open.spans.start, len(self._open.spans)
                 return self._fill_window() if self.chunk_count else self._close()
             case Decline() if self.state is InitiatorState.OPENING:

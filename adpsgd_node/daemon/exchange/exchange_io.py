@@ -495,8 +495,6 @@ class ExchangeIO(ExchangeHost[Undo]):
                 first_step,
                 self._context.progress(),
                 self._context.round(),
-                codes=open_.bits > 0,
-                part=open_.count > 0,
                 own=own,
                 gain=gain,
                 pieces=open_.pieces > 0,

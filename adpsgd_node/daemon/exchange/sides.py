@@ -72,8 +72,6 @@ class Initiation(Conversation):
         self.chunks: Counter[str] = Counter()
         """Answered chunks by the name of their code, or as `MISSED`."""
         self._ahead = ahead
-        self._codes_supported = False
-        """Whether the responder supports the quantization that `Open` announces."""
         self._without_own = False
         """Whether both sides leave out the buffers that each node keeps to itself."""
 
@@ -103,7 +101,7 @@ class Initiation(Conversation):
         if isinstance(event, Accept):
             self._pace.accepted()
             self._accepted_at = asyncio.get_running_loop().time()
-            self.progress, self.round, self._codes_supported = event.progress, event.round, event.codes
+            self.progress, self.round = event.progress, event.round
             self._without_own, self.accept_signal = event.own and bool(self._open.own), event.gain
         if isinstance(event, Abort):
             self.aborted = event
@@ -155,10 +153,10 @@ class Initiation(Conversation):
         return self._encode(item)
 
     def _encode(self, item: SendChunk) -> memoryview:
-        """Encode a chunk's present values; quantized if both sides support it and the models are known to be close."""
+        """Encode a chunk's present values; quantized if `Open` says so, and the models are known to be close."""
         index, chunk = item.index, self.exchange.first + item.index
         self._averager.outer_step(chunk)
-        grid = self._grids.grid(chunk) if self._codes_supported and self._open.bits else None
+        grid = self._grids.grid(chunk) if self._open.bits else None
         if grid is not None:
             codes = Modulo(grid, self._open.exchange_id, chunk)
             buffer = self._averager.snapshot(chunk, codes, without_own=self._without_own)

@@ -206,7 +206,7 @@ class SimulatedResponse:
         self.key = self._exchange.key
         self._watchdog = node.watchdog(self.key.initiator, self._late)
         end.take = self.take
-        end.send(Accept(0, part=open_.count > 0))
+        end.send(Accept(0))
 
     def take(self, event: StreamEvent) -> None:
         """Process one event of the stream."""

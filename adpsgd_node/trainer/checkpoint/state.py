@@ -424,7 +424,7 @@ def _take(late: list[torch.Tensor] | None, lent: bool, take_sharded: Take, tenso
 def read_state(path: str, *, mmap: bool = False) -> Any:
     """Return the content of the file, with its tensors on the CPU. Raises what `torch.load` raises.
 
-    A stored file may have pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
+    A file may have pickled numpy scalars in an optimizer's state, such as a learning rate computed by `numpy.cos`.
     With `weights_only`, torch refuses such a file, so the few functions that rebuild these scalars are allowed while
     the file is read.
 

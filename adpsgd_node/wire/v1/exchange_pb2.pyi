@@ -136,24 +136,20 @@ class Open(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., initiator: _Optional[str] = ..., boot: _Optional[int] = ..., exchange_id: _Optional[int] = ..., responder: _Optional[str] = ..., responder_boot: _Optional[int] = ..., codec: _Optional[_Union[Codec, str]] = ..., chunk_bytes: _Optional[int] = ..., chunk_count: _Optional[int] = ..., step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., clip: _Optional[float] = ..., round: _Optional[int] = ..., bits: _Optional[int] = ..., first: _Optional[int] = ..., count: _Optional[int] = ..., own: _Optional[bytes] = ..., copied: _Optional[int] = ..., stale_copied_before: _Optional[int] = ..., stale_trained_below: _Optional[int] = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ..., pieces: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
-    __slots__ = ("step", "progress", "round", "codes", "part", "own", "gain", "pieces")
+    __slots__ = ("step", "progress", "round", "own", "gain", "pieces")
     STEP_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    CODES_FIELD_NUMBER: _ClassVar[int]
-    PART_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
     GAIN_FIELD_NUMBER: _ClassVar[int]
     PIECES_FIELD_NUMBER: _ClassVar[int]
     step: int
     progress: _containers.RepeatedCompositeFieldContainer[_membership_pb2.ProgressEntry]
     round: int
-    codes: bool
-    part: bool
     own: bool
     gain: GainSignal
     pieces: bool
-    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., codes: bool = ..., part: bool = ..., own: bool = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ..., pieces: bool = ...) -> None: ...
+    def __init__(self, step: _Optional[int] = ..., progress: _Optional[_Iterable[_Union[_membership_pb2.ProgressEntry, _Mapping]]] = ..., round: _Optional[int] = ..., own: bool = ..., gain: _Optional[_Union[GainSignal, _Mapping]] = ..., pieces: bool = ...) -> None: ...
 
 class Decline(_message.Message):
     __slots__ = ("reason", "detail")
