@@ -1,4 +1,4 @@
-"""Define the identifiers that nodes send to each other: node, address, run, schema and protocol version.
+"""Define the identifiers that nodes send to each other: node, address, run, schema, release and protocol.
 
 A node is identified by its name *and* its boot number: a pod may come back with the same name and a new address, and a
 new pod may get a dead one's address, so neither name nor address alone identifies a process.
@@ -10,8 +10,12 @@ import functools
 import re
 from typing import NamedTuple, NewType
 
-PROTOCOL_VERSION = 1
-"""Version of the peer protocol; nodes with different versions refuse each other and say why."""
+RELEASE = "0.9.0.dev0"
+"""Version of the code that this process runs. The installed metadata would not do: pip may replace it meanwhile."""
+
+PROTOCOL_VERSION = 2
+"""Version of the peer protocol, raised whenever the meaning of a message changes. Nodes with different versions refuse
+each other and say why."""
 
 MAX_NAME_LENGTH = 63
 """Longest node or run name, in characters (that of a DNS label)."""

@@ -16,7 +16,7 @@ from adpsgd_cli.misplaced_token import hide_token, refuse_misplaced_token
 from adpsgd_cli.typer_app import TyperApp
 from adpsgd_node.config import configure_grpc
 from adpsgd_node.errors import AdpsgdError
-from adpsgd_node.ids import PROTOCOL_VERSION
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE
 
 _EPILOG = "The exit codes are listed in the manual: docs/reference/exit-codes.md#exit-codes"
 
@@ -47,9 +47,7 @@ _OTHER_NAMES: Mapping[str, str] = {"run": "up", "stop": "drain"}
 
 def version() -> None:
     """Print the version of adpsgd-node and of the protocol its nodes speak."""
-    from importlib.metadata import version as installed_version  # late: every command loads this module
-
-    typer.echo(f"adpsgd-node {installed_version('adpsgd-node')} (protocol {PROTOCOL_VERSION})")
+    typer.echo(f"adpsgd-node {RELEASE} (protocol {PROTOCOL_VERSION})")
 
 
 def _end_with_version(wanted: bool) -> None:

@@ -11,7 +11,6 @@ import json
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.errors import TrainerError
+from adpsgd_node.ids import RELEASE
 
 if TYPE_CHECKING:  # commands that only read a model do not load protobuf
     from adpsgd_node.wire.trainer import Agreed
@@ -102,7 +102,7 @@ def model_metadata(run: str, schema: bytes, node: str, steps: int, samples: int,
         "steps": str(steps),
         "samples": str(samples),
         **more,
-        "version": version("adpsgd-node"),
+        "version": RELEASE,
     }
 
 

@@ -11,7 +11,20 @@ from typing import Annotated
 from adpsgd_node.core.epoch_agreement.message import FINAL_ROUND, MAX_CHILDREN, MAX_SILENT, Place, Report
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.wire import limits
-from adpsgd_node.wire.rule import NAME, NODE, NOT_NEGATIVE, TOTAL, Rule, at_most, coder, form, many, one_of, sized
+from adpsgd_node.wire.rule import (
+    NAME,
+    NODE,
+    NOT_NEGATIVE,
+    TOTAL,
+    Rule,
+    at_most,
+    coder,
+    form,
+    in_this_protocol,
+    many,
+    one_of,
+    sized,
+)
 from adpsgd_node.wire.v1 import agreement_pb2
 
 MAX_REPORT_BYTES = 4096
@@ -53,6 +66,6 @@ _REQUEST: Rule[AverageRequest] = one_of(
     "frame", "expected AverageRequest as the first frame", request=form(AverageRequest)
 )
 
-encode_report, decode_report = coder(agreement_pb2.PassReport, form(PassReport), MAX_REPORT_BYTES)
+encode_report, decode_report = coder(agreement_pb2.PassReport, in_this_protocol(form(PassReport)), MAX_REPORT_BYTES)
 encode_answer, decode_answer = coder(agreement_pb2.PassAnswer, form(PassAnswer), MAX_REPORT_BYTES)
 encode_request, decode_request = coder(agreement_pb2.AverageFrame, _REQUEST, MAX_REPORT_BYTES)

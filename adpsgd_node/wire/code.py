@@ -19,7 +19,7 @@ from adpsgd_node.core.joining.project_code import (
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import Rule, coder, form, sized
+from adpsgd_node.wire.rule import Rule, coder, form, in_this_protocol, sized
 from adpsgd_node.wire.v1 import membership_pb2 as pb
 
 MAX_CODE_BYTES = 1 << 20
@@ -77,7 +77,7 @@ class CodeRequest:
     """What the caller's script has imported. None: the caller is `doctor`, and asks for the script's folder."""
 
 
-encode_code_request, decode_code_request = coder(pb.CodeRequest, form(CodeRequest), MAX_CODE_BYTES)
+encode_code_request, decode_code_request = coder(pb.CodeRequest, in_this_protocol(form(CodeRequest)), MAX_CODE_BYTES)
 encode_code, decode_code = coder(pb.ProjectCode, _KEYED, MAX_CODE_BYTES)
 encode_imported, decode_imported = coder(pb.ProjectCode, _code(_SHA256_BYTES), MAX_CODE_BYTES)
 """For `Attach.code`, whose digests have no key yet."""

@@ -2,12 +2,10 @@
 
 Every decoded field is checked against a named limit. A violation raises `WireError` and changes nothing.
 
-Two parts of these messages are missing if a peer runs an earlier version:
+In its report, a node describes itself to users. Each text is cut to one line of limited length before it is sent;
+otherwise a long message from a script or a disk would make a packet that other nodes refuse.
 
-- The state of the run, which all its nodes share, is part of packets, joins and offers. If it is missing, it decodes to
-  `NOTHING_KNOWN`.
-- In its report, a node describes itself to users. Each text is cut to one line of limited length before it is sent;
-  otherwise a long message from a script or a disk would make a packet that other nodes refuse.
+Of a join with another protocol, only the frozen fields are read, as all others may have another meaning there.
 
 Three further calls serve a node that is about to start. The dial-back check finds out whether other nodes can connect
 to it, and an upload measures how fast it can send. With the third call, the node asks for a name and is given one.
@@ -27,7 +25,7 @@ from adpsgd_node.core.membership.config import (
     MAX_UPDATES_PER_PACKET,
 )
 from adpsgd_node.core.membership.contact import SelfReport
-from adpsgd_node.core.membership.member import Member
+from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.monitor import MAX_QUEUED_PACKETS
 from adpsgd_node.core.membership.packet import (
     Ack,
@@ -53,7 +51,7 @@ from adpsgd_node.core.run.run_state import (
 )
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RunId
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.rule import (
     COUNT,
@@ -61,6 +59,7 @@ from adpsgd_node.wire.rule import (
     FINITE,
     NAME,
     NOT_NEGATIVE,
+    THIS_PROTOCOL,
     TOTAL,
     Rule,
     at_most,
@@ -227,9 +226,42 @@ _KNOWN: dict[str, Rule[Any]] = {
 """What both sides of a join tell each other."""
 
 encode_packet, decode_packet = coder(pb.Packet, _PACKET, limits.MAX_PACKET_BYTES)
-encode_join_request, decode_join_request = coder(pb.JoinRequest, form(JoinRequest, **_KNOWN), limits.MAX_JOIN_BYTES)
+_VERSION = Rule(lambda version, _path: _line(version))
+_JOIN_REQUEST = form(JoinRequest, version=_VERSION, **_KNOWN)
+_JOIN_RESPONSE = form(JoinResponse, refusal=REFUSAL, version=_VERSION, **_KNOWN)
+
+
+def _read_stranger(source: pb.Member) -> Member:
+    """Return a node of another protocol from the frozen fields of its record. An unknown phase counts as JOINING."""
+    phase = Phase(source.phase) if source.phase in list(Phase) else Phase.JOINING
+    address = check.address(source.address, "source.address")
+    return Member(node().read(source, "source"), address, 0, MemberState.ALIVE, phase)
+
+
+def _read_join_request(message: pb.JoinRequest, path: str) -> JoinRequest:
+    if message.protocol == PROTOCOL_VERSION:
+        return _JOIN_REQUEST.read(message, path)
+    source = _read_stranger(message.source)
+    return JoinRequest(protocol=message.protocol, run_id=RunId(""), source=source, version=_line(message.version))
+
+
+def _read_join_response(message: pb.JoinResponse, path: str) -> JoinResponse:
+    if message.refusal.reason != pb.REFUSAL_REASON_PROTOCOL:
+        THIS_PROTOCOL.read(message.protocol, "protocol")
+        return _JOIN_RESPONSE.read(message, path)
+    return JoinResponse(
+        refusal=REFUSAL.read(message.refusal, "refusal"),
+        source=_read_stranger(message.source),
+        protocol=message.protocol,
+        version=_line(message.version),
+    )
+
+
+encode_join_request, decode_join_request = coder(
+    pb.JoinRequest, Rule(_read_join_request, _JOIN_REQUEST.write), limits.MAX_JOIN_BYTES
+)
 encode_join_response, decode_join_response = coder(
-    pb.JoinResponse, form(JoinResponse, refusal=REFUSAL, **_KNOWN), limits.MAX_JOIN_BYTES
+    pb.JoinResponse, Rule(_read_join_response, _JOIN_RESPONSE.write), limits.MAX_JOIN_BYTES
 )
 
 

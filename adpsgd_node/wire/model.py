@@ -15,18 +15,18 @@ import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Annotated, Any
+from typing import Annotated
 
 from adpsgd_node.core.age import MAX_PASSED_ON, Staleness, StalePeers
 from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
-from adpsgd_node.core.membership.packet import Refusal
+from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run.best import Best, Handover
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
 from adpsgd_node.core.tensor import DIGEST_BYTES, MAX_SAMPLE_BYTES, SampleKind, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import NodeId, RunId, SchemaHash
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 from adpsgd_node.wire import check, limits
 from adpsgd_node.wire.chunk import DATA_ALIGNMENT, MAX_LENGTH_BYTES, encode_varint, read_varint
 from adpsgd_node.wire.membership import BEST, COMPARED, REFUSAL, RUN
@@ -34,7 +34,6 @@ from adpsgd_node.wire.rule import (
     AS_IS,
     CHUNK_BYTES,
     CHUNK_COUNT,
-    DETAIL,
     NODE,
     SHORT_TEXT,
     TOTAL,
@@ -101,17 +100,6 @@ SAMPLES = many(_SAMPLE, MAX_LISTED_TENSORS).before_write(lambda samples: samples
 _SENT_TENSORS = many(form(TensorSpec, dtype=_LINE, shape=_SHAPE), MAX_LISTED_TENSORS)
 
 
-def _read_terms(message: model_pb2.OfferRequest, _path: str) -> TrainingTerms:
-    """Return the caller's training options, which all nodes of a run must share."""
-    if not message.HasField("terms"):  # version 0.1.0 sends them as text
-        return TrainingTerms.parse(check.line(message.algorithm, "algorithm"))
-    return _TERMS.read(message.terms, "terms")
-
-
-def _write_terms(terms: TrainingTerms) -> dict[str, Any]:
-    return {"terms": _TERMS.write(terms), "algorithm": DETAIL.write(str(terms))}
-
-
 _DIGESTS = digests(MAX_LISTED_TENSORS).before_write(lambda found: dict(islice(found.items(), MAX_LISTED_TENSORS)))
 
 
@@ -123,7 +111,7 @@ class OfferRequest:
     run_id: RunId
     schema: SchemaHash
     source: NodeId
-    terms: Annotated[TrainingTerms, Rule(_read_terms, _write_terms, inline=True)]
+    terms: Annotated[TrainingTerms, _TERMS]
     compared: Annotated[bytes, COMPARED] = b""
     """Digest of the caller's tensors that are not exchanged but must be equal on all nodes; empty: not given."""
     at_end: bool = False
@@ -159,13 +147,28 @@ class OfferResponse:
     trained_samples: Annotated[int, TOTAL] = 0
     """Samples of the run that its live model has seen, as far as the answering node knows."""
     samples: Annotated[tuple[TensorSample, ...], SAMPLES] = ()
-    """Values of the tensors in `compared_tensors`, if the caller wants them. Earlier versions send none."""
+    """Values of the tensors in `compared_tensors`, if the caller wants them."""
     handover: Annotated[Handover, enum_member(Handover)] = Handover.UNKNOWN
     """The answer to `hand_over`."""
 
 
-encode_offer_request, decode_offer_request = coder(model_pb2.OfferRequest, form(OfferRequest), limits.MAX_MESSAGE_BYTES)
+_REQUEST = form(OfferRequest)
 _RESPONSE = form(OfferResponse)
+
+
+def _read_request(message: model_pb2.OfferRequest, path: str) -> OfferRequest:
+    """Read a request; of another protocol only the frozen fields, as a returning node sends it before it joins."""
+    if message.protocol == PROTOCOL_VERSION:
+        return _REQUEST.read(message, path)
+    source = NODE.read(message.source, "source")
+    return OfferRequest(
+        protocol=message.protocol, run_id=RunId(""), schema=SchemaHash(b""), source=source, terms=TrainingTerms("")
+    )
+
+
+encode_offer_request, decode_offer_request = coder(
+    model_pb2.OfferRequest, Rule(_read_request, _REQUEST.write), limits.MAX_MESSAGE_BYTES
+)
 
 
 def encode_offer_response(response: OfferResponse) -> bytes:
@@ -175,8 +178,11 @@ def encode_offer_response(response: OfferResponse) -> bytes:
 
 
 def decode_offer_response(data: bytes) -> OfferResponse:
-    """Decode an `OfferResponse`. Raises `WireError`."""
+    """Decode an `OfferResponse`; of another protocol only who refuses, and why. Raises `WireError`."""
     message = check.parsed(model_pb2.OfferResponse, data, limits.MAX_MESSAGE_BYTES)
+    if message.refusal.reason == RefusalReason.PROTOCOL:
+        source, refusal = NODE.read(message.source, "source"), REFUSAL.read(message.refusal, "refusal")
+        return OfferResponse(source=source, phase=Phase.JOINING, has_model=False, refusal=refusal)
     return replace(_RESPONSE.read(message, ""), phase=_PHASE.read(message.source.phase, "source.phase"))
 
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from adpsgd_node.ids import RunId
 from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import NAME, Rule, coder, form, only, sized
+from adpsgd_node.wire.rule import NAME, Rule, coder, form, in_this_protocol, only, sized
 from adpsgd_node.wire.v1 import relay_pb2 as pb
 
 TICKET_BYTES = 16
@@ -36,7 +36,9 @@ class RelayJoin:
     ticket: Annotated[bytes, _TICKET]
 
 
-encode_relay_request, decode_relay_request = coder(pb.RelayRequest, form(RelayRequest), _MAX_REQUEST_BYTES)
+encode_relay_request, decode_relay_request = coder(
+    pb.RelayRequest, in_this_protocol(form(RelayRequest)), _MAX_REQUEST_BYTES
+)
 encode_relay_join, decode_relay_join = coder(pb.RelayPart, form(RelayJoin), _MAX_REQUEST_BYTES)
 encode_relay_ticket, decode_relay_ticket = coder(pb.RelayTicket, only("ticket", _TICKET.or_empty()), _MAX_REQUEST_BYTES)
 """An empty ticket means that there was no call."""

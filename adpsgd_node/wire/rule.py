@@ -24,7 +24,7 @@ from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin, get_t
 from google.protobuf.message import Message
 
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId, SchemaHash, valid_name
+from adpsgd_node.ids import MAX_BOOT, PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash, valid_name
 from adpsgd_node.wire import check, limits
 
 T = TypeVar("T")
@@ -178,6 +178,7 @@ COUNT = at_most(limits.MAX_COUNT)
 TOTAL = at_most(limits.MAX_TOTAL)
 CHUNK_COUNT = at_most(limits.MAX_CHUNK_COUNT)
 CHUNK_BYTES = at_most(limits.MAX_CHUNK_BYTES)
+THIS_PROTOCOL = expect(lambda protocol: protocol == PROTOCOL_VERSION, f"this node's protocol, {PROTOCOL_VERSION}")
 
 _OF_TYPE: dict[object, Rule[Any]] = {
     bool: AS_IS,
@@ -229,6 +230,16 @@ def form(kind: type[T], texts: Rule[str] = SHORT_TEXT, /, **given: Rule[Any]) ->
         return written
 
     return Rule(read, write, kind=kind)
+
+
+def in_this_protocol(rule: Rule[T]) -> Rule[T]:
+    """Return the rule of a message whose field `protocol` is set when it is sent, and checked before all others."""
+
+    def read(message: Any, path: str) -> T:
+        THIS_PROTOCOL.read(message.protocol, "protocol")
+        return rule.read(message, path)
+
+    return Rule(read, lambda value: {**rule.write(value), "protocol": PROTOCOL_VERSION})
 
 
 def only(name: str, rule: Rule[T]) -> Rule[T]:

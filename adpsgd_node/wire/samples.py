@@ -28,7 +28,7 @@ from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigest
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.wire import check
-from adpsgd_node.wire.rule import AS_IS, NODE, Rule, at_most, coder, expect, form, many, unsent
+from adpsgd_node.wire.rule import AS_IS, NODE, THIS_PROTOCOL, Rule, at_most, coder, expect, form, many, unsent
 from adpsgd_node.wire.v1 import samples_pb2
 
 MAX_NEWS_BYTES = 128 * 1024
@@ -113,7 +113,7 @@ _LANE = form(
 class SampleNews:
     """What one node tells another, in a call and in its answer."""
 
-    protocol: int
+    protocol: Annotated[int, THIS_PROTOCOL]
     run_id: RunId
     source: NodeId
     size: Annotated[int, _POSITION]

@@ -17,7 +17,7 @@ from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.code_exchange import CALL_TIMEOUT_S
 from adpsgd_node.daemon.script.identity import script_arguments
 from adpsgd_node.daemon.script.project import code_key, folder_code
-from adpsgd_node.errors import TransportError, UnknownCallError, WireError
+from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.text import join_names
@@ -33,9 +33,6 @@ async def check_code(
     name, request = seed.offer.source.name, encode_code_request(CodeRequest(run_id=RunId(config.run)))
     try:
         theirs = decode_code(await transport.call(seed.address, Method.CODE, request, timeout_s=CALL_TIMEOUT_S))
-    except UnknownCallError:
-        fact = f"{name} runs an earlier version of adpsgd-node, which cannot describe its code"
-        return [CheckResult(CHECK, Severity.UNKNOWN, fact)]
     except (TransportError, WireError) as error:
         return [CheckResult(CHECK, Severity.UNKNOWN, f"{name} has not described its code: {error}")]
     own = replace(folder_code(command, theirs.files), packages=_versions())

@@ -28,7 +28,7 @@ from adpsgd_node.daemon.membership.own_address import advertised_address
 from adpsgd_node.daemon.membership.reachability import CONNECT_TIMEOUT_S, is_undecided
 from adpsgd_node.daemon.membership.resolve import look_up
 from adpsgd_node.daemon.runtime.task import end
-from adpsgd_node.errors import DeadlineError, TransportError, UnknownCallError, UnreachableError, WireError
+from adpsgd_node.errors import DeadlineError, TransportError, UnreachableError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, Stream, StreamMethod, Transport
@@ -167,8 +167,8 @@ async def measure(
     findings = [CheckResult(check, Severity.FINE, fact)]
     if not upload:
         fact = (
-            f"{seed.offer.source.name} has not confirmed the test data, as version 0.4.0 and earlier do not; this "
-            "machine may send more slowly than it receives"
+            f"{seed.offer.source.name} has not confirmed the test data; this machine may send more slowly than it "
+            "receives"
         )
         findings.append(CheckResult("upload", Severity.UNKNOWN, fact))
     if config.algorithm is AlgorithmName.AD_PSGD:  # an exchange sends as much as it receives
@@ -266,13 +266,6 @@ async def check_reachability(
     sent = time.time()
     try:
         answer = await ask_to_connect(seed, config, transport, split_address(advertised)[1])
-    except UnknownCallError:
-        why = (
-            f"{seed.offer.source.name} runs an earlier version of adpsgd-node, which cannot test whether other nodes "
-            "can connect to this node"
-        )
-        yield CheckResult(REACHABLE, Severity.UNKNOWN, why)
-        return
     except (TransportError, WireError) as error:
         yield CheckResult(
             REACHABLE,

@@ -9,14 +9,14 @@ from dataclasses import dataclass, replace
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
+from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX, UPGRADE
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.membership_io import summarize_error
 from adpsgd_node.daemon.membership.resolve import LOOKUP_TIMEOUT_S, look_up
 from adpsgd_node.errors import HandshakeError, RemoteError, TransportError, UnreachableError, WireError
-from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE, Address, NodeId, RunId, SchemaHash
 from adpsgd_node.model_buffer.layout import schema_of
 from adpsgd_node.net.probe import SILENCE
 from adpsgd_node.net.transport import Method, Transport
@@ -181,7 +181,7 @@ async def request_offer(address: Address, request: OfferRequest, transport: Tran
 def _refusal_fix(refusal: Refusal) -> str:
     """Return what to do if a seed refuses this node."""
     if refusal.reason is RefusalReason.PROTOCOL:
-        return "install the same version of adpsgd-node on both machines"
+        return f"this machine has adpsgd-node {RELEASE}: install the release that the run has. To upgrade, {UPGRADE}"
     if refusal.detail.startswith(OTHER_RUN_PREFIX):
         return "give this node the --run of the nodes in --seeds, or the --seeds of its own run"
     return "give this node the same --algorithm and --servers as the others"

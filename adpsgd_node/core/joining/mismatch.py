@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from adpsgd_node.ids import PROTOCOL_VERSION, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE, RunId
 
 OTHER_RUN_PREFIX = "run "
 """Beginning of the refusal with which a node of another run answers a request for its model."""
+
+UPGRADE = "stop all nodes, install the same release on each, and start them all again"
+"""What to do about nodes of different protocols."""
 
 
 def unreadable(detail: object, sender: str = "the other node") -> str:
@@ -24,11 +27,21 @@ def too_long(length: int, most_bytes: int) -> str:
     )
 
 
-def protocols_differ(own: str, other: str, protocol: int) -> str:
-    """Return why two nodes of these names cannot talk to each other. protocol: that of the other node."""
+def name_release(version: str) -> str:
+    """Return the words for the release that another process states. version: empty if it states none."""
+    return f"adpsgd-node {version}" if version else "another release"
+
+
+def protocols_differ(own: str, other: str, protocol: int, version: str = "") -> str:
+    """Return why two nodes of these names cannot train together, and how to upgrade.
+
+    protocol, version: those of the other node; 0 and empty if it has not stated them.
+    """
+    theirs = name_release(version) + (f" (protocol {protocol})" if protocol else " with another protocol")
     return (
-        f"{own} and {other} run versions of adpsgd-node that cannot work together: install the same version of "
-        f"adpsgd-node on both nodes (protocol version {PROTOCOL_VERSION} on {own}, {protocol} on {other})"
+        f"{own} runs adpsgd-node {RELEASE} (protocol {PROTOCOL_VERSION}), but {other} runs {theirs}. To upgrade, "
+        f"{UPGRADE}; the run goes on from its checkpoints. On Kubernetes, scale the StatefulSet to 0, set its image, "
+        "and scale it up when all pods have ended"
     )
 
 

@@ -18,7 +18,7 @@ from adpsgd_node.core.joining.mismatch import protocols_differ, runs_differ
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.event import AskToJoin, Effect, Joined, ResolveSeeds, Waiting
 from adpsgd_node.core.membership.member import Member, MemberState
-from adpsgd_node.core.membership.packet import JoinRequest, Packet, Refusal, RefusalReason
+from adpsgd_node.core.membership.packet import JoinRequest, JoinResponse, Packet, Refusal, RefusalReason
 from adpsgd_node.core.membership.roster import Identity, Roster
 from adpsgd_node.core.membership.schedule import JoinDue, TimerQueue
 from adpsgd_node.errors import ConfigError
@@ -211,12 +211,21 @@ def mismatch(message: JoinRequest | Packet, identity: Identity) -> Refusal | Non
     if message.protocol != identity.protocol:
         return Refusal(
             RefusalReason.PROTOCOL,
-            protocols_differ(identity.id.name, message.source.name, message.protocol),
+            protocols_differ(identity.id.name, message.source.name, message.protocol, message.version),
         )
     if message.run_id != identity.run_id:
         differ = runs_differ(identity.id.name, identity.run_id, message.source.name, message.run_id)
         return Refusal(RefusalReason.RUN, f"{differ}, or change --seeds of the node that joins")
     return None
+
+
+def explain_refusal(response: JoinResponse, identity: Identity) -> Refusal | None:
+    """Return the refusal in a response. Of two protocols, the node with the later one words how to upgrade."""
+    refusal = response.refusal
+    if refusal is None or refusal.reason is not RefusalReason.PROTOCOL or response.protocol > identity.protocol:
+        return refusal
+    detail = protocols_differ(identity.id.name, response.source.name, response.protocol, response.version)
+    return Refusal(RefusalReason.PROTOCOL, detail)
 
 
 def admission(request: JoinRequest, roster: Roster) -> tuple[Refusal | None, Member | None]:

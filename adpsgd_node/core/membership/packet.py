@@ -9,7 +9,7 @@ from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, RunState
-from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE, Address, NodeId, RunId
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +60,11 @@ class Packet:
     ack_in_response: bool = False
     """For a ping: whether the ack may come with the response to the call that carries it, which saves a call."""
 
+    @property
+    def version(self) -> str:
+        """Release of the source; empty: it has stated none."""
+        return self.report.version if self.report else ""
+
     def __str__(self) -> str:
         parts = [f"{self.body or 'gossip'} from {self.source}"]
         if self.updates:
@@ -98,6 +103,8 @@ class JoinRequest:
     members: tuple[Member, ...] = ()
     """All members that the asking node knows, without itself; empty until it has joined."""
     run: RunState = NOTHING_KNOWN
+    version: str = RELEASE
+    """Release of the asking node; empty: it has stated none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +116,9 @@ class JoinResponse:
     """All members that the answering node knows, without itself. For NAME_IN_USE only the member that has the name."""
     progress: tuple[ProgressEntry, ...] = ()
     run: RunState = NOTHING_KNOWN
+    protocol: int = PROTOCOL_VERSION
+    version: str = RELEASE
+    """Protocol and release of the answering node; 0 and empty: it has stated none."""
 
     def __str__(self) -> str:
         if self.refusal is not None:

@@ -37,8 +37,8 @@ from adpsgd_node.core.membership.event import (
     SeedsResolved,
 )
 from adpsgd_node.core.membership.health import Health
-from adpsgd_node.core.membership.join import Joining, admission, mismatch
-from adpsgd_node.core.membership.member import Member, MemberState
+from adpsgd_node.core.membership.join import Joining, admission, explain_refusal, mismatch
+from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.membership.monitor import Mailboxes, Monitor, turn_s
 from adpsgd_node.core.membership.namesake import challenge
 from adpsgd_node.core.membership.packet import (
@@ -96,6 +96,7 @@ class Swim:
         self._identity = identity
         self._config = config
         self._rng = rng
+        self._has_had_model = False
         self._schedule = TimerQueue()
         self.progress = ProgressCounter(owner=identity.id) if progress is None else progress
         # reserves the place of this node's entry while there is one
@@ -214,6 +215,7 @@ class Swim:
                 effects = self._joining.failed(seed, reason, now)
             case PhaseChanged(phase, compared):
                 self._roster.enter(phase, compared)
+                self._has_had_model |= phase in HOLDING
             case EndVoted(vote):
                 self._roster.vote_end(vote)
             case ReachChanged(outbound_only):
@@ -360,7 +362,7 @@ class Swim:
 
     def _hear_answer(self, seed: Address, response: JoinResponse, now: float) -> list[Effect]:
         """Process the answer to `AskToJoin`, from a seed or from a member with which this node compares lists."""
-        refusal = response.refusal
+        refusal = explain_refusal(response, self._identity)
         if response.source.id == self._identity.id and response.source.address == self._identity.address:
             return self._joining.answered_by_self(seed, now)
         if refusal is not None:
@@ -378,13 +380,22 @@ class Swim:
     def _hear_refusal(self, seed: Address, response: JoinResponse, refusal: Refusal, now: float) -> list[Effect]:
         """Report why a seed refuses this node, which matters less once it has joined."""
         if refusal.reason is not RefusalReason.NAME_IN_USE:
-            if self.joined:  # the seed's address may belong to another run by now, which is no reason to leave this one
+            # The seed's address may belong to another run by now, which is no reason to leave this one.
+            if self.joined and not self._would_split_run(refusal, response.source):
                 return [Rejected(refusal.reason, response.source, refusal.detail)]
             return [JoinRefused(refusal, seed)]
         holder = next(iter(response.members), None)
         if self.joined and holder is not None:
             return self._roster.learn(holder, now)  # a conflict between two other nodes, found by asking a seed again
         return [NameInUse(refusal.detail, seed, holder)]
+
+    def _would_split_run(self, refusal: Refusal, refuser: Member) -> bool:
+        """Return whether a node of another protocol trains the run, which this node is about to begin a second time.
+
+        That happens when nodes are upgraded one by one: the first machine has no seeds, and new pods admit each other.
+        """
+        is_begun_here = self._has_had_model or any(member.phase in HOLDING for member in self.live())
+        return refusal.reason is RefusalReason.PROTOCOL and refuser.phase in HOLDING and not is_begun_here
 
     def _reconnect(self, now: float) -> list[Effect]:
         """Try to reach dead members, and seeds without a known live member; schedule the next attempt."""

@@ -17,6 +17,7 @@ from functools import partial
 
 import numpy as np
 
+from adpsgd_node.core.joining.mismatch import protocols_differ
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
@@ -124,10 +125,7 @@ class SnapshotServer:
         """Return why this node cannot take part in the export; None: it can."""
         model_buffer = self._model_buffer()
         if request.protocol != PROTOCOL_VERSION:
-            detail = (
-                "it runs another version of adpsgd-node: install the same version on all nodes (protocol "
-                f"{PROTOCOL_VERSION} there, {request.protocol} here)"
-            )
+            detail = protocols_differ("it", request.source.name, request.protocol)
             return Refusal(RefusalReason.PROTOCOL, detail)
         if request.run_id != self._run_id:
             return Refusal(RefusalReason.RUN, f"it trains run {self._run_id!r}, not {request.run_id!r}")

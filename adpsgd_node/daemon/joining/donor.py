@@ -25,6 +25,7 @@ from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.budget import ByteBudget
 from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.joining.mismatch import protocols_differ
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run.best import Best, Handover
@@ -165,6 +166,11 @@ class Donor:
             self._log_refusal(request.source, refusal)
         elif len(self._askers) < MAX_ASKERS and not request.at_end:
             self._askers.add(request.source)
+        if refusal is not None and refusal.reason is RefusalReason.PROTOCOL:
+            # Without the run's state, or the caller might give up its own checkpoint for this run.
+            return encode_offer_response(
+                OfferResponse(source=self._identity, phase=offered.phase, has_model=False, refusal=refusal)
+            )
         handover = Handover.UNKNOWN
         if request.hand_over is not None and refusal is None and self.take_best is not None:
             handover, why = await self.take_best(request.source, request.hand_over)
@@ -378,10 +384,7 @@ class Donor:
     def _refusal(self, request: OfferRequest | FetchRequest, model_buffer: ModelBuffer | None) -> Refusal | None:
         """Return a refusal if the asking node has another protocol, run, training options or model; otherwise None."""
         if request.protocol != PROTOCOL_VERSION:
-            detail = (
-                f"the versions differ: {self._identity.name} speaks protocol {PROTOCOL_VERSION}, not "
-                f"{request.protocol}; install the same version of adpsgd-node on both nodes"
-            )
+            detail = protocols_differ(self._identity.name, "the asking node", request.protocol)
             return Refusal(RefusalReason.PROTOCOL, detail)
         if request.run_id != self._run_id:
             # Commands recognize this refusal by its first word.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from importlib.metadata import version
 
 from adpsgd_node.core.membership.event import LoopLagged
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -19,6 +18,7 @@ from adpsgd_node.daemon.status.live_line import LiveLine
 from adpsgd_node.daemon.status.progress_log import ProgressLog
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.daemon.status.status_json import to_json
+from adpsgd_node.ids import RELEASE
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.telemetry.node_output import NodeOutput
@@ -46,7 +46,7 @@ class Monitoring:
             node,
             self.hang_detector,
             credentials,
-            version=version("adpsgd-node"),
+            version=RELEASE,
             insecure=insecure,
             started=asyncio.get_running_loop().time(),
             script=script,

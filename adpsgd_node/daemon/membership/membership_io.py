@@ -279,7 +279,8 @@ class MembershipIo:
         check_caller_name(packet.source.name)
         if not self._accepts(packet):
             return encode_deliver_response([])
-        self.unanswered_pings = 0
+        if packet.protocol == PROTOCOL_VERSION:
+            self.unanswered_pings = 0
         acks: list[Packet] = []
         self._acks = {packet.source.id: acks} if packet.ack_in_response else {}
         try:
@@ -309,8 +310,9 @@ class MembershipIo:
 
     def _accepts(self, message: Packet | JoinRequest | JoinResponse) -> bool:
         """Return whether to pass a message to the state machine, which merges its state of the run with this node's."""
-        if self._returning is None or (not isinstance(message, JoinResponse) and message.run_id != self._run_id):
-            return True  # the state machine refuses a run of another name
+        is_of_other_run = not isinstance(message, JoinResponse) and message.run_id != self._run_id
+        if self._returning is None or is_of_other_run or message.protocol != PROTOCOL_VERSION:
+            return True  # the state machine refuses another run or protocol, and keeps nothing of the message
         return self._returning.accepts(message.source, message.run, message.progress)
 
     def _log_refusal(self, source: Member, refusal: Refusal, holder: Member | None) -> None:
@@ -339,10 +341,8 @@ class MembershipIo:
                 self._log_joined(seed)
                 self._callbacks.joined()
             case JoinRefused(refusal, seed):
-                self._handle_refusal(
-                    refusal.reason,
-                    f"the node at {seed}, which --seeds names, does not let this node join: {refusal.detail}",
-                )
+                who = f"the node at {seed}" if self.swim.joined else f"the node at {seed}, which --seeds names,"
+                self._handle_refusal(refusal.reason, f"{who} does not let this node join: {refusal.detail}")
             case NameInUse(detail, seed, holder):
                 self._name_in_use(detail, seed, holder)
                 if holder is not None:

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
+from adpsgd_node.core.joining.mismatch import protocols_differ
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.own_address import is_own_host
@@ -110,7 +111,7 @@ class Reachability:
         return await self._is_connected_to(before) and (seen == host or is_own_host(host))
 
     async def _ask_to_connect(self, seed: Address) -> str:
-        """Return the host to which the seed connects; empty if that tests nothing, or it cannot, as version 0.1.0."""
+        """Return the host to which the seed connects; empty if that tests nothing, or if it refuses."""
         config, port = self._config, split_address(self._address)[1]
         request = DialBackRequest(protocol=PROTOCOL_VERSION, run_id=RunId(config.run), source=config.name, port=port)
         try:
@@ -163,10 +164,7 @@ class DialBack:
     def _refusal(self, request: DialBackRequest, host: str, now: float) -> Refusal | None:
         """Return why this node does not connect to the caller's `host`; None: it does."""
         if request.protocol != PROTOCOL_VERSION:
-            detail = (
-                "it runs another version of adpsgd-node: install the same version on both nodes (protocols "
-                f"{PROTOCOL_VERSION} and {request.protocol})"
-            )
+            detail = protocols_differ("it", request.source, request.protocol)
             return Refusal(RefusalReason.PROTOCOL, detail)
         if request.run_id != self._run_id:
             return Refusal(RefusalReason.RUN, f"it belongs to run {self._run_id!r}, not {request.run_id!r}")

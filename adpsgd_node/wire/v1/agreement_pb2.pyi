@@ -8,7 +8,8 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PassReport(_message.Message):
-    __slots__ = ("run_id", "source", "sequence", "round", "schema", "has_arrived", "patience_s", "steps", "saved", "silent")
+    __slots__ = ("protocol", "run_id", "source", "sequence", "round", "schema", "has_arrived", "patience_s", "steps", "saved", "silent")
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +20,7 @@ class PassReport(_message.Message):
     STEPS_FIELD_NUMBER: _ClassVar[int]
     SAVED_FIELD_NUMBER: _ClassVar[int]
     SILENT_FIELD_NUMBER: _ClassVar[int]
+    protocol: int
     run_id: str
     source: _membership_pb2.Member
     sequence: int
@@ -29,7 +31,7 @@ class PassReport(_message.Message):
     steps: int
     saved: int
     silent: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Member]
-    def __init__(self, run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., sequence: _Optional[int] = ..., round: _Optional[int] = ..., schema: _Optional[bytes] = ..., has_arrived: bool = ..., patience_s: _Optional[float] = ..., steps: _Optional[int] = ..., saved: _Optional[int] = ..., silent: _Optional[_Iterable[_Union[_membership_pb2.Member, _Mapping]]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., sequence: _Optional[int] = ..., round: _Optional[int] = ..., schema: _Optional[bytes] = ..., has_arrived: bool = ..., patience_s: _Optional[float] = ..., steps: _Optional[int] = ..., saved: _Optional[int] = ..., silent: _Optional[_Iterable[_Union[_membership_pb2.Member, _Mapping]]] = ...) -> None: ...
 
 class TreePlace(_message.Message):
     __slots__ = ("key", "nodes", "parent", "children", "steps", "saved_differently")

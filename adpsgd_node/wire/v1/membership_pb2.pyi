@@ -360,34 +360,40 @@ class Refusal(_message.Message):
     def __init__(self, reason: _Optional[_Union[RefusalReason, str]] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "source", "progress", "members", "run")
+    __slots__ = ("protocol", "run_id", "source", "progress", "members", "run", "version")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     source: Member
     progress: _containers.RepeatedCompositeFieldContainer[ProgressEntry]
     members: _containers.RepeatedCompositeFieldContainer[Member]
     run: RunState
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ...) -> None: ...
+    version: str
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., version: _Optional[str] = ...) -> None: ...
 
 class JoinResponse(_message.Message):
-    __slots__ = ("refusal", "source", "members", "progress", "run")
+    __slots__ = ("refusal", "source", "members", "progress", "run", "protocol", "version")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     refusal: Refusal
     source: Member
     members: _containers.RepeatedCompositeFieldContainer[Member]
     progress: _containers.RepeatedCompositeFieldContainer[ProgressEntry]
     run: RunState
-    def __init__(self, refusal: _Optional[_Union[Refusal, _Mapping]] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ...) -> None: ...
+    protocol: int
+    version: str
+    def __init__(self, refusal: _Optional[_Union[Refusal, _Mapping]] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
 
 class DeliverResponse(_message.Message):
     __slots__ = ("packets",)
@@ -459,12 +465,14 @@ class ProjectCode(_message.Message):
     def __init__(self, script: _Optional[str] = ..., files: _Optional[_Mapping[str, bytes]] = ..., arguments: _Optional[_Mapping[str, bytes]] = ..., packages: _Optional[_Mapping[str, str]] = ..., key_id: _Optional[bytes] = ...) -> None: ...
 
 class CodeRequest(_message.Message):
-    __slots__ = ("run_id", "own")
+    __slots__ = ("protocol", "run_id", "own")
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     OWN_FIELD_NUMBER: _ClassVar[int]
+    protocol: int
     run_id: str
     own: ProjectCode
-    def __init__(self, run_id: _Optional[str] = ..., own: _Optional[_Union[ProjectCode, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., own: _Optional[_Union[ProjectCode, _Mapping]] = ...) -> None: ...
 
 class UploadPiece(_message.Message):
     __slots__ = ("run_id", "padding")

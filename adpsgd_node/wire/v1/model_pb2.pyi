@@ -85,12 +85,11 @@ class TrainingTerms(_message.Message):
     def __init__(self, algorithm: _Optional[str] = ..., servers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OfferRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "source", "algorithm", "compared", "at_end", "terms", "wants_samples", "hand_over")
+    __slots__ = ("protocol", "run_id", "schema", "source", "compared", "at_end", "terms", "wants_samples", "hand_over")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
-    ALGORITHM_FIELD_NUMBER: _ClassVar[int]
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     AT_END_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
@@ -100,13 +99,12 @@ class OfferRequest(_message.Message):
     run_id: str
     schema: bytes
     source: _membership_pb2.Member
-    algorithm: str
     compared: bytes
     at_end: bool
     terms: TrainingTerms
     wants_samples: bool
     hand_over: _membership_pb2.Best
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., algorithm: _Optional[str] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ..., wants_samples: bool = ..., hand_over: _Optional[_Union[_membership_pb2.Best, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., compared: _Optional[bytes] = ..., at_end: bool = ..., terms: _Optional[_Union[TrainingTerms, _Mapping]] = ..., wants_samples: bool = ..., hand_over: _Optional[_Union[_membership_pb2.Best, _Mapping]] = ...) -> None: ...
 
 class OfferResponse(_message.Message):
     __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover")

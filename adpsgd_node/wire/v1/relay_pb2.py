@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61\x64psgd_node/wire/v1/relay.proto\x12\tadpsgd.v1\">\n\x0cRelayRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06\x63\x61llee\x18\x03 \x01(\t\"\x1d\n\x0bRelayTicket\x12\x0e\n\x06ticket\x18\x01 \x01(\x0c\"9\n\tRelayPart\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\xb2\x01\n\x05Relay\x12\x37\n\x04Wait\x12\x17.adpsgd.v1.RelayRequest\x1a\x16.adpsgd.v1.RelayTicket\x12\x37\n\x04\x43\x61ll\x12\x17.adpsgd.v1.RelayRequest\x1a\x16.adpsgd.v1.RelayTicket\x12\x37\n\x05\x43\x61rry\x12\x14.adpsgd.v1.RelayPart\x1a\x14.adpsgd.v1.RelayPart(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x61\x64psgd_node/wire/v1/relay.proto\x12\tadpsgd.v1\"V\n\x0cRelayRequest\x12\x10\n\x08protocol\x18\x04 \x01(\r\x12\x0e\n\x06run_id\x18\x05 \x01(\t\x12\x0e\n\x06source\x18\x02 \x01(\t\x12\x0e\n\x06\x63\x61llee\x18\x03 \x01(\tJ\x04\x08\x01\x10\x02\"\x1d\n\x0bRelayTicket\x12\x0e\n\x06ticket\x18\x01 \x01(\x0c\"9\n\tRelayPart\x12\x0e\n\x06source\x18\x01 \x01(\t\x12\x0e\n\x06ticket\x18\x02 \x01(\x0c\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\xb2\x01\n\x05Relay\x12\x37\n\x04Wait\x12\x17.adpsgd.v1.RelayRequest\x1a\x16.adpsgd.v1.RelayTicket\x12\x37\n\x04\x43\x61ll\x12\x17.adpsgd.v1.RelayRequest\x1a\x16.adpsgd.v1.RelayTicket\x12\x37\n\x05\x43\x61rry\x12\x14.adpsgd.v1.RelayPart\x1a\x14.adpsgd.v1.RelayPart(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,11 +23,11 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'adpsgd_node.wire.v1.relay_p
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RELAYREQUEST']._serialized_start=46
-  _globals['_RELAYREQUEST']._serialized_end=108
-  _globals['_RELAYTICKET']._serialized_start=110
-  _globals['_RELAYTICKET']._serialized_end=139
-  _globals['_RELAYPART']._serialized_start=141
-  _globals['_RELAYPART']._serialized_end=198
-  _globals['_RELAY']._serialized_start=201
-  _globals['_RELAY']._serialized_end=379
+  _globals['_RELAYREQUEST']._serialized_end=132
+  _globals['_RELAYTICKET']._serialized_start=134
+  _globals['_RELAYTICKET']._serialized_end=163
+  _globals['_RELAYPART']._serialized_start=165
+  _globals['_RELAYPART']._serialized_end=222
+  _globals['_RELAY']._serialized_start=225
+  _globals['_RELAY']._serialized_end=403
 # @@protoc_insertion_point(module_scope)

@@ -5,14 +5,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RelayRequest(_message.Message):
-    __slots__ = ("run_id", "source", "callee")
+    __slots__ = ("protocol", "run_id", "source", "callee")
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     CALLEE_FIELD_NUMBER: _ClassVar[int]
+    protocol: int
     run_id: str
     source: str
     callee: str
-    def __init__(self, run_id: _Optional[str] = ..., source: _Optional[str] = ..., callee: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[str] = ..., callee: _Optional[str] = ...) -> None: ...
 
 class RelayTicket(_message.Message):
     __slots__ = ("ticket",)

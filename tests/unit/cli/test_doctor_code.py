@@ -18,7 +18,7 @@ from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.membership.code_exchange import CodeExchange
 from adpsgd_node.daemon.membership.upload_sink import receive_upload
-from adpsgd_node.errors import StreamBrokenError, UnknownCallError, WireError
+from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.wire.code import CodeRequest, decode_code_request
@@ -110,8 +110,8 @@ async def test_of_a_large_project_the_script_and_the_nearest_files_are_compared(
     assert await compared([theirs], [own]) == [(Severity.WARNING, "a has other code in net.py, train.py")]
 
 
-async def test_a_seed_of_an_earlier_version_is_no_failure() -> None:
-    (finding,) = await check_code(SEED, CONFIG, Mock(call=AsyncMock(side_effect=UnknownCallError("no"))), ["train.py"])
+async def test_a_seed_that_does_not_describe_its_code_is_no_failure() -> None:
+    (finding,) = await check_code(SEED, CONFIG, Mock(call=AsyncMock(side_effect=WireError("no"))), ["train.py"])
     assert finding.outcome is Severity.UNKNOWN
 
 

@@ -36,7 +36,7 @@ from adpsgd_node.core.run.run_state import (
 )
 from adpsgd_node.core.tensor import COMPARED_BYTES
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import MAX_BOOT, Address, NodeId, RunId
+from adpsgd_node.ids import MAX_BOOT, PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.wire import limits
 from adpsgd_node.wire import membership as wire
 from adpsgd_node.wire.v1 import membership_pb2 as pb
@@ -81,11 +81,14 @@ report = st.none() | st.builds(
 packet = st.builds(
     Packet, protocol=protocol, run_id=run, source=member, updates=members, progress=progress, body=body, report=report
 )
-refusal = st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), st.text(max_size=20))
+REASONS = [reason for reason in RefusalReason if reason is not RefusalReason.PROTOCOL]
+refusal = st.none() | st.builds(Refusal, st.sampled_from(REASONS), st.text(max_size=20))
 
 
 @given(
-    st.builds(JoinRequest, protocol=protocol, run_id=run, source=member, progress=progress, members=members),
+    st.builds(
+        JoinRequest, protocol=st.just(PROTOCOL_VERSION), run_id=run, source=member, progress=progress, members=members
+    ),
     st.builds(JoinResponse, refusal=refusal, source=member, members=members, progress=progress),
 )
 def test_join_request_and_response_come_back_as_they_were(request: JoinRequest, response: JoinResponse) -> None:
@@ -145,24 +148,28 @@ def test_largest_join_answer_a_node_may_send_fits_the_byte_limit() -> None:
     )
     assert len(wire.encode_join_response(sent)) <= limits.MAX_JOIN_BYTES
     asked = JoinRequest(
-        protocol=2**32 - 1, run_id=RunId(LONGEST_NAME), source=LARGEST, progress=sent.progress, members=sent.members
+        protocol=PROTOCOL_VERSION,
+        run_id=RunId(LONGEST_NAME),
+        source=LARGEST,
+        progress=sent.progress,
+        members=sent.members,
     )
     assert wire.decode_join_request(wire.encode_join_request(asked)) == asked
 
 
 def test_more_members_than_a_run_can_have_are_refused_in_question_and_answer() -> None:
-    too_many = pb.JoinRequest(protocol=1, run_id="run", source=good().source)
+    too_many = pb.JoinRequest(protocol=PROTOCOL_VERSION, run_id="run", source=good().source)
     too_many.members.extend([good().source] * (config.MAX_MEMBERS + config.MAX_TOMBSTONES + 1))
     with pytest.raises(WireError, match="number of members"):
         wire.decode_join_request(too_many.SerializeToString())
-    answer = pb.JoinResponse(source=good().source, members=too_many.members)
+    answer = pb.JoinResponse(protocol=PROTOCOL_VERSION, source=good().source, members=too_many.members)
     with pytest.raises(WireError, match="number of members"):
         wire.decode_join_response(answer.SerializeToString())
 
 
 def good() -> pb.Packet:
     source = pb.Member(name="a", boot=1, address="a:1", state=pb.MEMBER_STATE_ALIVE, phase=pb.PHASE_IDLE)
-    return pb.Packet(protocol=1, run_id="run", source=source)
+    return pb.Packet(protocol=PROTOCOL_VERSION, run_id="run", source=source)
 
 
 @pytest.mark.parametrize(

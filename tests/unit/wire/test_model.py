@@ -15,7 +15,7 @@ from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.tensor import COMPARED_BYTES, DIGEST_BYTES, Segment, TensorSpec
 from adpsgd_node.errors import OversizeError, WireError
-from adpsgd_node.ids import NodeId, RunId, SchemaHash
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits, model, snapshot
 from adpsgd_node.wire.chunk import DATA_ALIGNMENT
 from adpsgd_node.wire.model import FetchChunk, FetchHeader, FetchTrailer, OfferRequest, OfferResponse
@@ -26,7 +26,8 @@ TERMS = TrainingTerms("a-psgd", ("n1", "n0"))
 SCHEMA = SchemaHash(b"s" * limits.SCHEMA_BYTES)
 MOST = 2**64 - 1
 
-refusals = st.builds(Refusal, st.sampled_from(RefusalReason), st.text(max_size=50))
+REASONS = [reason for reason in RefusalReason if reason is not RefusalReason.PROTOCOL]
+refusals = st.builds(Refusal, st.sampled_from(REASONS), st.text(max_size=50))
 totals = st.integers(0, limits.MAX_TOTAL)
 offers = st.builds(
     OfferResponse,
@@ -50,19 +51,12 @@ def test_every_offer_survives_the_wire(offer: OfferResponse) -> None:
 
 
 def test_the_question_for_an_offer_survives_the_wire() -> None:
-    request = OfferRequest(protocol=1, run_id=RunId("run"), schema=SCHEMA, source=NodeId("n1", 3), terms=TERMS)
+    request = OfferRequest(
+        protocol=PROTOCOL_VERSION, run_id=RunId("run"), schema=SCHEMA, source=NodeId("n1", 3), terms=TERMS
+    )
     assert model.decode_offer_request(model.encode_offer_request(request)) == request
     at_end = replace(request, compared=b"c" * COMPARED_BYTES, at_end=True)
     assert model.decode_offer_request(model.encode_offer_request(at_end)) == at_end
-
-
-@pytest.mark.parametrize("terms", [TERMS, TrainingTerms("ad-psgd"), TrainingTerms("ad-psgd --acceleration")], ids=str)
-def test_a_peer_of_version_0_1_0_says_the_terms_as_options(terms: TrainingTerms) -> None:
-    request = OfferRequest(protocol=1, run_id=RunId("run"), schema=SCHEMA, source=NodeId("n1", 3), terms=terms)
-    message = pb.OfferRequest.FromString(model.encode_offer_request(request))
-    message.ClearField("terms")
-    assert message.algorithm.startswith("--algorithm a")
-    assert model.decode_offer_request(message.SerializeToString()) == request
 
 
 @pytest.mark.parametrize(
@@ -187,7 +181,7 @@ def test_a_donor_never_asks_for_more_patience_than_a_joiner_accepts() -> None:
 
 
 REQUEST = snapshot.SnapshotRequest(
-    protocol=1,
+    protocol=PROTOCOL_VERSION,
     run_id=RunId("run"),
     schema=SCHEMA,
     source=NodeId("n0", 3),

@@ -24,7 +24,7 @@ from adpsgd_node.core.assignment.message import (
 from adpsgd_node.core.assignment.protocol import GOSSIPED_RESERVATIONS
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.errors import OversizeError, WireError
-from adpsgd_node.ids import MAX_BOOT, NodeId, RunId
+from adpsgd_node.ids import MAX_BOOT, PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.wire.samples import MAX_NEWS_BYTES, MAX_POSITION, SampleNews, decode_sample_news, encode_sample_news
 from adpsgd_node.wire.v1 import samples_pb2 as pb
 
@@ -64,7 +64,7 @@ assignment = st.just(Assignment()) | st.builds(
 def news(draw: st.DrawFn) -> SampleNews:
     reservations = draw(st.lists(reservation, min_size=1, max_size=4).map(tuple))
     return SampleNews(
-        protocol=draw(st.integers(0, 1000)),
+        protocol=PROTOCOL_VERSION,
         run_id=RunId("run"),
         source=reservations[0].node,
         size=draw(position),
@@ -84,7 +84,9 @@ def test_news_come_back_as_they_were(sent: SampleNews) -> None:
 
 def ordinary(**changes: object) -> SampleNews:
     me = Reservation(node=NodeId("a", 1), number=3, held=Ranges(((10, 20), (30, 31))), load=11, speed=2.5, batch=8)
-    sent = SampleNews(protocol=1, run_id=RunId("run"), source=me.node, size=100, gossip=Gossip(Assignment(), (me,)))
+    sent = SampleNews(
+        protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=me.node, size=100, gossip=Gossip(Assignment(), (me,))
+    )
     return replace(sent, **changes)  # type: ignore[arg-type]
 
 
@@ -115,7 +117,7 @@ def test_largest_news_of_a_node_fit_the_limit() -> None:
     lapse = Lapse(largest.node, MAX_POSITION)
     everything = Assignment(MAX_POSITION, largest.node, MAX_POSITION, MAX_POSITION, MAX_POSITION, (lapse,) * MAX_LAPSES)
     sent = SampleNews(
-        protocol=(1 << 32) - 1,
+        protocol=PROTOCOL_VERSION,
         run_id=RunId(LONGEST_NAME),
         source=largest.node,
         size=MAX_POSITION,
@@ -178,7 +180,7 @@ def test_a_batch_of_none_counts_as_one() -> None:
 def with_lane(lane: LaneReport) -> SampleNews:
     source = NodeId("a", 1)
     gossip = Gossip(Assignment(), (Reservation(node=source),))
-    return SampleNews(protocol=1, run_id=RunId("run"), source=source, size=0, gossip=gossip, lane=lane)
+    return SampleNews(protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=source, size=0, gossip=gossip, lane=lane)
 
 
 def test_a_lane_and_digests_of_batches_come_back_as_they_were() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from adpsgd_node.core.membership import (
     JoinRequest,
+    JoinResponse,
     Member,
     MembershipConfig,
     MemberState,
@@ -23,6 +24,7 @@ from adpsgd_node.core.membership.event import (
     AskToJoin,
     Effect,
     Event,
+    JoinAnswered,
     Joined,
     JoinRefused,
     Leave,
@@ -31,6 +33,7 @@ from adpsgd_node.core.membership.event import (
     NameConflict,
     NameInUse,
     PacketDelivered,
+    PhaseChanged,
     Rejected,
     Reported,
     SendPacket,
@@ -39,7 +42,7 @@ from adpsgd_node.core.membership.health import MAX_SLOWNESS
 from adpsgd_node.core.membership.packet import Ack, Ping, PingRequest
 from adpsgd_node.core.membership.schedule import SuspicionOver
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
-from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE, Address, NodeId, RunId
 from support.swim_driver import answered, member, packet, sent, suspect, swim
 
 
@@ -311,7 +314,9 @@ def test_joiner_does_not_spread_the_table_it_was_given_as_its_own_news() -> None
     [answer] = sent(machine.handle(packet(member("s"), body=Ping(1, NodeId("a", 1))), 0.2))
     assert answer.packet.updates == ()
     # What a member that compares tables brings later is news to those around us.
-    machine.answer_join(JoinRequest(protocol=1, run_id=RunId("run"), source=member("s"), members=(member("z"),)), 0.3)
+    machine.answer_join(
+        JoinRequest(protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=member("s"), members=(member("z"),)), 0.3
+    )
     [answer] = sent(machine.handle(packet(member("s"), body=Ping(2, NodeId("a", 1))), 0.4))
     assert answer.packet.updates == (member("z"),)
 
@@ -343,3 +348,37 @@ def test_contact_that_was_silent_for_longest_makes_room() -> None:
     for at, name in enumerate("abac"):
         contacts.note(NodeId(name, 1), None, float(at))
     assert [contacts.of(NodeId(name, 1)) for name in "ab"] == [Contact(2.0, None), None]
+
+
+def refused_for_protocol(phase: Phase, protocol: int = 1, version: str = "") -> JoinAnswered:
+    source, refusal = replace(member("b"), phase=phase), Refusal(RefusalReason.PROTOCOL, "its own words")
+    response = JoinResponse(refusal=refusal, source=source, protocol=protocol, version=version)
+    return JoinAnswered(source.address, response)
+
+
+def test_the_node_with_the_later_protocol_words_the_refusal() -> None:
+    earlier, later = (
+        swim(seeds=[Address("b:1")]).handle(refused_for_protocol(Phase.IDLE, protocol, "7.7"), 0.1)[0].refusal.detail
+        for protocol in (PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1)
+    )
+    assert f"a runs adpsgd-node {RELEASE} (protocol {PROTOCOL_VERSION}), but b runs adpsgd-node 7.7" in earlier
+    assert later == "its own words"
+
+
+@pytest.mark.parametrize(
+    ("own", "peer", "refuser", "effect"),
+    [
+        ((), Phase.IDLE, Phase.TRAINING, JoinRefused),
+        ((), Phase.IDLE, Phase.JOINING, Rejected),
+        ((), Phase.TRAINING, Phase.TRAINING, Rejected),
+        ((Phase.TRAINING, Phase.IDLE), Phase.IDLE, Phase.TRAINING, Rejected),
+    ],
+)
+def test_a_joined_node_gives_up_only_before_it_begins_a_run_that_another_protocol_trains(
+    own: tuple[Phase, ...], peer: Phase, refuser: Phase, effect: type[Effect]
+) -> None:
+    machine = swim()
+    machine.handle(packet(replace(member("c"), phase=peer)), 0.0)
+    for phase in own:
+        machine.handle(PhaseChanged(phase), 0.1)
+    assert [type(each) for each in machine.handle(refused_for_protocol(refuser), 0.2)] == [effect]
