@@ -27,7 +27,7 @@ x-environment: &environment
   OMP_NUM_THREADS: "1"
 
 x-node: &node
-  image: adpsgd-node:0.8.0
+  image: adpsgd-node:0.9.0.dev0
   command: ["up"]
   user: "10001:10001"
   read_only: true

@@ -233,7 +233,7 @@ _JOIN_RESPONSE = form(JoinResponse, refusal=REFUSAL, version=_VERSION, **_KNOWN)
 
 def _read_stranger(source: pb.Member) -> Member:
     """Return a node of another protocol from the frozen fields of its record. An unknown phase counts as JOINING."""
-    phase = Phase(source.phase) if source.phase in list(Phase) else Phase.JOINING
+    phase = next((known for known in Phase if known.value == source.phase), Phase.JOINING)
     address = check.address(source.address, "source.address")
     return Member(node().read(source, "source"), address, 0, MemberState.ALIVE, phase)
 

@@ -180,7 +180,7 @@ def encode_offer_response(response: OfferResponse) -> bytes:
 def decode_offer_response(data: bytes) -> OfferResponse:
     """Decode an `OfferResponse`; of another protocol only who refuses, and why. Raises `WireError`."""
     message = check.parsed(model_pb2.OfferResponse, data, limits.MAX_MESSAGE_BYTES)
-    if message.refusal.reason == RefusalReason.PROTOCOL:
+    if message.refusal.reason == RefusalReason.PROTOCOL.value:
         source, refusal = NODE.read(message.source, "source"), REFUSAL.read(message.refusal, "refusal")
         return OfferResponse(source=source, phase=Phase.JOINING, has_model=False, refusal=refusal)
     return replace(_RESPONSE.read(message, ""), phase=_PHASE.read(message.source.phase, "source.phase"))

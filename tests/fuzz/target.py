@@ -22,7 +22,7 @@ from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.core.run.run_state import Finish, RunState
 from adpsgd_node.core.run.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
-from adpsgd_node.ids import RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys
 from adpsgd_node.settings.address import parse_seed, split_address
 from adpsgd_node.wire import (
@@ -75,7 +75,7 @@ class Target:
 
 
 def _proto(kind: type[Message], rng: random.Random) -> bytes:
-    return random_message(kind, rng).SerializeToString()
+    return random_message(kind, rng, {"protocol": PROTOCOL_VERSION}).SerializeToString()
 
 
 def _wire(parse: Callable[[bytes], Any], kind: type[Message]) -> Target:
@@ -84,7 +84,9 @@ def _wire(parse: Callable[[bytes], Any], kind: type[Message]) -> Target:
 
 def _sample_news(rng: random.Random) -> bytes:
     """Make news whose ranges are pairs of numbers, and whose first claim is that of the sender."""
-    news = random_message(samples_pb2.SampleNews, rng, {"name": "a", "boot": 1, "floor": 0})
+    news = random_message(
+        samples_pb2.SampleNews, rng, {"protocol": PROTOCOL_VERSION, "name": "a", "boot": 1, "floor": 0}
+    )
     assert isinstance(news, samples_pb2.SampleNews)
     for ranges in (
         news.answer.ranges,

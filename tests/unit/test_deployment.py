@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
 PLACES = {
+    "adpsgd_node/ids.py": r'RELEASE = "([^"]+)"',
     "Dockerfile": r'image\.version="([^"]+)"',
     "compose.yaml": r"image: adpsgd-node:(\S+)",
     "k8s/base/kustomization.yaml": r'newTag: "([^"]+)"',

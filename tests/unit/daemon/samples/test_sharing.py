@@ -12,7 +12,7 @@ from adpsgd_node.core.assignment import Assignment, Gossip, Reservation
 from adpsgd_node.core.assignment.lanes import Gift, LaneReport
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import NodeId, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.wire.samples import SampleNews, encode_sample_news
 from support.memory_net.fault import LinkFault
 from support.sample_group import BATCH, SampleGroup, SamplingNode
@@ -183,7 +183,7 @@ async def test_news_of_another_run_are_refused() -> None:
     node = await group.add("a", 0.05)
     source = NodeId("b", 1)
     gossip = Gossip(Assignment(), (Reservation(node=source),))
-    news = SampleNews(protocol=1, run_id=RunId("run"), source=source, size=SIZE, gossip=gossip)
+    news = SampleNews(protocol=PROTOCOL_VERSION, run_id=RunId("run"), source=source, size=SIZE, gossip=gossip)
     assert await node.sharing.answer(encode_sample_news(news))
     with pytest.raises(WireError, match="b belongs to run 'other', this node to run 'run'"):
         await node.sharing.answer(encode_sample_news(replace(news, run_id=RunId("other"))))
