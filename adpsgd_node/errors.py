@@ -31,7 +31,6 @@
         +-- DeadlineError      no answer in time
         +-- StreamBrokenError  a stream ended too early
         +-- RemoteError        the peer answered with an error of its own
-            +-- UnknownCallError   the peer does not know this call: it runs an earlier version
 
 `exit_code` is what `adpsgd-node up` exits with when the error ends it (see docs/reference/exit-codes.md).
 """
@@ -68,7 +67,6 @@ __all__ = [
     "StreamBrokenError",
     "TrainerError",
     "TransportError",
-    "UnknownCallError",
     "UnreachableError",
     "WireError",
 ]
@@ -209,8 +207,4 @@ class StreamBrokenError(TransportError):
 
 
 class RemoteError(TransportError):
-    pass
-
-
-class UnknownCallError(RemoteError):
     pass

@@ -13,7 +13,6 @@ from adpsgd_node.errors import (
     RemoteError,
     StreamBrokenError,
     TransportError,
-    UnknownCallError,
     UnreachableError,
 )
 from adpsgd_node.ids import Address
@@ -165,8 +164,7 @@ def failed_call(peer: Address, method: str, error: BaseException) -> TransportEr
         return UnreachableError(f"{what}: {detail or 'no connection'}")
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return DeadlineError(f"{what}: no answer in time")
-    kind = UnknownCallError if code is grpc.StatusCode.UNIMPLEMENTED else RemoteError
-    return kind(f"{peer} answered with an error ({method}: {code.name}): {detail}")
+    return RemoteError(f"{peer} answered with an error ({method}: {code.name}): {detail}")
 
 
 def broken_stream(stream: str, error: BaseException | None) -> StreamBrokenError:

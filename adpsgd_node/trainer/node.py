@@ -262,8 +262,8 @@ class Node:
         if interval == "step":
             self._loop.rates.follow(scheduler)
             return scheduler
-        if interval != "epoch":  # no error, as scripts for earlier releases may write "epochs"
-            warn(f'{interval=} is taken as "epoch": write "step" or "epoch"')
+        if interval != "epoch":
+            raise ConfigError(f'node.follow(scheduler, {interval=}) is not valid: write "step" or "epoch"')
         if not (samples := self._loop.epoch_samples):
             raise ConfigError(
                 'node.follow(scheduler, interval="epoch") needs the number of samples in an epoch: call '

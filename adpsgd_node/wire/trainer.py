@@ -255,8 +255,7 @@ class Go:
     keeps_own: bool = False
     """Whether each node keeps the buffers at `Attach.own` as its own; otherwise they are averaged."""
     follows_counters: bool = True
-    """Whether the counters of an unchanged script follow the run. They do not in a run that began under version 0.4.0
-    or earlier."""
+    """Whether the counters of an unchanged script follow the run. See `RunState.follows_counters`."""
     edits: int = 0
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
     other_script_folders: Annotated[tuple[str, ...], many(AS_IS)] = ()

@@ -152,7 +152,7 @@ async def test_commands_find_a_node_whose_session_has_ended(nodes: Nodes) -> Non
     node = nodes.start("n0", "--samples=1000000000")
     await node.training()
     shutil.rmtree(nodes.runtime)  # as systemd-logind does with /run/user/UID at the last logout
-    step = (await node.up()).step  # asked where an earlier release looks, too
+    step = (await node.up()).step
     drained = await command(nodes.runtime, "drain", "n0", cwd=nodes.folder)
 
     assert drained.returncode == 0, drained.stderr

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,8 @@ RELEASES: list[dict[str, list[str]]] = [
     json.loads(path.read_text()) for path in FOLDER.glob("stored/**/interface.json")
 ]
 RELEASED = {kind: [name for one in RELEASES for name in one.get(kind, [])] for kind in sorted(set().union(*RELEASES))}
+REMOVED = re.compile(r"PlaneError|UnknownCallError|acceleration|rate.correction", re.IGNORECASE)
+"""The names that were removed on purpose. The changelog gives the replacement of each."""
 README_SCRIPT = """
 import torch
 
@@ -49,7 +52,7 @@ def today() -> dict[str, list[str]]:
 @pytest.mark.parametrize("kind", [kind for kind in RELEASED if kind != "pages"])
 def test_every_name_is_still_there(today: dict[str, list[str]], kind: str) -> None:
     assert RELEASED[kind]
-    assert sorted(set(RELEASED[kind]) - set(today[kind])) == []
+    assert [name for name in sorted(set(RELEASED[kind]) - set(today[kind])) if not REMOVED.search(name)] == []
 
 
 async def test_every_page_and_key_is_still_there(nodes: Nodes) -> None:

@@ -107,8 +107,7 @@ class ExchangeCluster:
     ) -> ClusterNode:
         """Start one node with random initial parameters.
 
-        config: instead of that of the cluster; averages_all: average also the nodes' own buffers, as earlier releases
-        do.
+        config: instead of that of the cluster; averages_all: average also the nodes' own buffers.
         """
         identity = NodeId(name, 1)
         model_buffer = SharedModelBuffer.create(self._layout)

@@ -122,7 +122,7 @@ class TrainerHost:
         check_adascale(attach, node.config)
         if node.training.poison:  # found only after the script had ended
             self._drop_model()
-        if self._rejection is not None:  # as `--auto` does for a run that began under version 0.3.0
+        if self._rejection is not None:  # as `--auto` does for a stored run with another choice of tensors
             self._rejection.cancel()
             self._rejection, self._was_rejected, node.script_end_error = None, True, None
             node.enter(Phase.IDLE)

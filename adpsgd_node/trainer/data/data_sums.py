@@ -166,8 +166,7 @@ class StepInputs:
 
         steps: the steps to read; the next one is 0.
         done: gets the inputs of each of these steps, if the model or a part of it was called with tensors in each.
-        thorough: also read tensors in containers, and all parts if the script does not call the model itself. Without
-            it, the inputs are those that earlier releases read.
+        thorough: also read tensors in containers, and all parts if the script does not call the model itself.
         """
         self._steps, self._done, self._thorough = steps, done, thorough
         self._step = 0

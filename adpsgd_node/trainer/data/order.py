@@ -171,7 +171,7 @@ class ShuffledOrder(Order):
         return (positions.take(self._tail),) if self.skips and self._at_tail(positions) else ()
 
     def share(self, cursor: int, place: DataParallelRank) -> tuple[Spans, int]:
-        """Give each of n nodes every n-th position, as do the nodes of releases that assign no samples."""
+        """Give each of n nodes every n-th position."""
         if place.count == 1:
             return super().share(cursor, place)
         epoch, offset = divmod(cursor, self.size)
@@ -232,7 +232,7 @@ class SamplerOrder(Order):
         """List the sampler's first epoch, which fixes the number of positions in every epoch.
 
         sampler: yields batches of indices of `data`, or single indices if the loader makes no batches.
-        seed: the run's seed; None if the run began under a release without seeds, and keeps that release's order.
+        seed: the run's seed; None for a stored run without a seed, which keeps its order.
         """
         self._sharded = rank.count > 1 and is_sharded(sampler, rank.count)
         """Whether each rank's sampler yields only that rank's batches."""
@@ -414,5 +414,5 @@ def _named_seed(sampler: Any) -> int:
 
 
 def _seeded_name(run: str, seed: int | None) -> str:
-    """Return the text from which the order follows. For seed 0 or None, it is the text of releases up to 0.3.0."""
+    """Return the text from which the order follows. For seed 0 or None, the text has no seed."""
     return f"{run}/{seed}" if seed else run

@@ -64,7 +64,7 @@ class SamplerEpochs:
         """List epoch 0, and find out whether the sampler carries state between epochs.
 
         name: the text from which the seeds of all epochs follow.
-        in_turn: if False, every epoch is listed by a fresh copy of the sampler, as in release 0.3.0.
+        in_turn: if False, every epoch is listed by a fresh copy of the sampler, as in a run without a seed.
         """
         self._sampler = sampler
         self._data = data

@@ -93,7 +93,7 @@ def from_terminals(texts: list[str]) -> dict[str, float | None]:
         raise RuntimeError("a node has not trained, as its terminal shows no summary")
     return {
         "shown_live": statistics.median(live) if live else None,
-        "shown_at_end": statistics.median(final) if final else None,  # earlier versions show none
+        "shown_at_end": statistics.median(final) if final else None,
         "sent_bytes": sum(sent),
     }
 

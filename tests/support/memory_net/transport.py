@@ -12,7 +12,6 @@ from adpsgd_node.errors import (
     DeadlineError,
     RemoteError,
     TransportError,
-    UnknownCallError,
     UnreachableError,
     WireError,
 )
@@ -100,7 +99,7 @@ class MemoryTransport(Transport):
         """Serve a unary call. Raises `RemoteError`."""
         handler = self._unary.get(method)
         if handler is None:
-            raise UnknownCallError(f"{what}: UNIMPLEMENTED")
+            raise RemoteError(f"{what}: UNIMPLEMENTED")
         if self._handler_count >= MAX_HANDLERS:
             raise RemoteError(f"{what}: RESOURCE_EXHAUSTED")
         task = _start(handler(request), self._calls)

@@ -59,7 +59,7 @@ def test_the_gain_holds_for_four_intervals_and_two_seconds_after_an_exchange(int
     assert controller.steps_with_gain(200) == 4 * interval + 2
 
 
-def test_the_similarity_that_released_peers_read_is_that_of_the_changes():
+def test_the_similarity_that_peers_read_is_that_of_the_changes():
     assert trained().signal(b"", None, 1.0).similarity == pytest.approx(OF_CHANGES, abs=0.01)
 
 
@@ -69,7 +69,7 @@ def test_a_few_large_gradients_do_not_decide_for_an_adaptive_optimizer():
 
 
 WITHOUT_GRADIENTS = {
-    "released peer": {"heard": lambda signal: replace(signal, gradient=b"", gradient_similarity=None)},
+    "peer without a sample": {"heard": lambda signal: replace(signal, gradient=b"", gradient_similarity=None)},
     "other length": {"heard": lambda signal: replace(signal, gradient=b"ab")},
     "no sample": {"sampled": lambda _, gradient: gradient[:0]},
     "old sample": {"sampled": lambda step, gradient: gradient * (np.inf if step > 5 else 1)},

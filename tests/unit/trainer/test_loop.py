@@ -244,7 +244,7 @@ def test_a_loop_over_a_stream_ends_with_the_run_unless_nodes_step_together(start
 
 
 def test_a_mistyped_interval_is_named(script: Script, optimizer) -> None:
-    with pytest.warns(RuntimeWarning, match="interval='steps'"):
+    with pytest.raises(ConfigError, match="interval='steps'"):
         script.join(dataset_size=10).follow(torch.optim.lr_scheduler.StepLR(optimizer, 3), interval="steps")
 
 

@@ -49,13 +49,13 @@ class Reader:
         self.shown, self.is_new = with_earlier_gifts(peer.lane.report, self.shown, self.lane.report.index), True
 
 
-def share(steps_s: Sequence[float], length: int, *, loss: float = 0.0, released: int = -1) -> list[Reader]:
-    """Run nodes until each has read all rows. released: the index of a node that neither sends nor reads reports."""
+def share(steps_s: Sequence[float], length: int, *, loss: float = 0.0, silent: int = -1) -> list[Reader]:
+    """Run nodes until each has read all rows. silent: the index of a node that neither sends nor reads reports."""
     rng, nodes = random.Random(1), [Reader(index, len(steps_s), one) for index, one in enumerate(steps_s)]
     events = [(0.0, index, gossips) for index in range(len(nodes)) for gossips in (False, True)]
 
     def call(one: int, other: int) -> None:
-        if released not in (one, other) and rng.random() >= loss:
+        if silent not in (one, other) and rng.random() >= loss:
             nodes[other].hear(nodes[one])
             nodes[one].hear(nodes[other])
 
@@ -99,10 +99,10 @@ def test_lost_messages_leave_rows_out_but_repeat_none() -> None:
     assert len(trained) >= 0.9 * 3000
 
 
-def test_a_node_of_an_earlier_release_keeps_its_lane() -> None:
-    fast, slow, old = share((0.1, 0.3, 0.2), 3000, released=2)
-    assert old.rows == list(range(2, 3000, 3))
-    assert len({*fast.rows, *slow.rows, *old.rows}) == len(fast.rows) + len(slow.rows) + 1000
+def test_a_node_that_sends_no_reports_keeps_its_lane() -> None:
+    fast, slow, quiet = share((0.1, 0.3, 0.2), 3000, silent=2)
+    assert quiet.rows == list(range(2, 3000, 3))
+    assert len({*fast.rows, *slow.rows, *quiet.rows}) == len(fast.rows) + len(slow.rows) + 1000
     assert len(fast.rows) > 2.5 * len(slow.rows)
 
 

@@ -88,7 +88,7 @@ async def test_without_a_trainer_the_checkpoint_goes_on_and_says_so(bench: Bench
     assert [file.name for file in manifest.files] == [MODEL_FILE]
 
 
-async def test_members_that_nobody_can_call_are_not_in_the_manifest_as_released_programs_call_all_in_it(bench) -> None:
+async def test_members_that_nobody_can_call_are_not_in_the_manifest(bench) -> None:
     bench.trainer_there = False
     bench.peers.append(replace(PEER, id=NodeId("home", 1), outbound_only=True))
     path = await save(bench)

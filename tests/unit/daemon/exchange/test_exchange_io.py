@@ -213,15 +213,15 @@ async def test_one_that_drains_declines_but_may_still_initiate() -> None:
 @pytest.mark.parametrize(
     "coding", [Encoding(CodecName.FP32), Encoding(CodecName.BF16), Encoding(CodecName.FP32, 8)], ids=str
 )
-@pytest.mark.parametrize("earlier", [(), ("two",), ("one", "two")])
+@pytest.mark.parametrize("averaging_all", [(), ("two",), ("one", "two")])
 @in_virtual_time
-async def test_both_sides_leave_own_buffers_out_unless_one_is_of_an_earlier_release(
-    coding: Encoding, earlier: tuple[str, ...]
+async def test_both_sides_leave_own_buffers_out_unless_one_averages_all(
+    coding: Encoding, averaging_all: tuple[str, ...]
 ) -> None:
     network = MemoryNetwork(1)
     cluster = ExchangeCluster(elements=2000, chunk_bytes=CHUNK_BYTES, config=CONFIG, seed=1, bank=BANK)
     one, two = [
-        await cluster.add(name, network.transport(Address(f"{name}:1")), averages_all=name in earlier)
+        await cluster.add(name, network.transport(Address(f"{name}:1")), averages_all=name in averaging_all)
         for name in ("one", "two")
     ]
     first, second = cluster.bank(one), cluster.bank(two)
@@ -229,7 +229,7 @@ async def test_both_sides_leave_own_buffers_out_unless_one_is_of_an_earlier_rele
         await one.engine.initiate(two.id, two.address, coding)
         await two.engine.initiate(one.id, one.address, coding)
     bank = [cluster.bank(node) for node in (one, two)]
-    if earlier:
+    if averaging_all:
         assert np.allclose(bank[0], bank[1], atol=0.05)
     else:
         assert np.array_equal(bank[0], first)

@@ -320,7 +320,7 @@ def test_an_outbound_only_node_starts_the_run_only_if_its_checkpoint_is_the_newe
     assert cold_start(outbound_only=True, server=99, friend=101).start() == Origin(donor=FRIEND.id)
 
 
-def test_a_cold_start_gives_up_an_outbound_only_node_of_an_earlier_release_which_does_not_answer() -> None:
+def test_a_cold_start_gives_up_an_outbound_only_node_that_does_not_answer() -> None:
     node = Returning(friend=(peer("friend", outbound_only=True, phase=Phase.INITIALIZING), math.inf, 0))
     node.announced = 1000
     assert node.start() == Origin(checkpoint=node.checkpoint)

@@ -211,7 +211,7 @@ async def test_a_run_that_an_earlier_release_has_finished_early_stays_finished(k
 
 
 async def test_continuing_an_open_run_makes_the_results_of_its_early_end_obsolete(keep: Keep) -> None:
-    """A peer of an earlier release has declared the run finished, and a best model was chosen."""
+    """A peer's stored state declares the run finished, and has a chosen best model."""
     best = (Best(0.5, 300, "old", 7),)
     run = asking(1000)
     keeper = keep(run)

@@ -93,7 +93,7 @@ def group() -> Group:
 
 
 async def test_nodes_with_equal_code_neither_call_nor_warn(group: Group) -> None:
-    # The stub of a console command differs between machines, and so does the digest for earlier versions.
+    # The stub of a console command differs between machines, and so does the digest of the script's file.
     a, b = group.add("a", "--lr=1"), group.add("b", "--lr", "1", settings="script=2")
     await group.run()
     assert (a.warnings, b.warnings, group.calls) == ([], [], [])
@@ -136,7 +136,7 @@ async def test_other_arguments_are_named_once_are_no_problem_and_hide_no_stale_f
     assert (len(a.warnings), a.comparison.problems) == (2, {})
 
 
-async def test_a_node_of_an_earlier_version_is_compared_by_its_script_alone(group: Group) -> None:
+async def test_a_node_that_has_not_described_its_code_is_compared_by_its_script_alone(group: Group) -> None:
     a, old = group.add("a"), group.add("old", settings="script=2")
     old.training.code = b""
     await group.run()
