@@ -16,7 +16,7 @@ PROTOC := PYTHONPATH=$(PROTOC_FOLDER) $(BIN)/python -m grpc_tools.protoc -Iproto
 # pip checks that version instead.
 WITHOUT_VERSION_CHECK := sed -i '/import runtime_version/d; /^_runtime_version.Validate/,/^)/d'
 
-.PHONY: help setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
+.PHONY: help setup demo test test-extended test-ci test-slow test-all campaign rehearsal programs chaos preemption fuzz mutation sanitized check check-code check-pythons check-lowest check-newest check-manifests check-image e2e-kube proto proto-check rules figures speed-up time-to-loss gpu gpu-wheels docs clean
 
 # Install this project, editable, with every dependency at its tested version.
 setup: $(STAMP)
@@ -115,6 +115,12 @@ chaos: $(STAMP)
 	  $(if $(FAULTS),--faults $(FAULTS)) $(if $(TASK),--task $(TASK)) $(if $(SEED),--seed $(SEED)) \
 	  $(if $(AUTHORITY),--authority) $(if $(RANKS),--ranks $(RANKS)) $(if $(SET_BACKS),--set-backs) \
 	  $(if $(SLOW_LINKS),--slow-links) $(if $(AGREEMENTS),--agreements)
+
+# Stop, kill, rename, add and remove the machines of 100 runs at random, in about ten minutes: the best model that a script
+# has saved must stay in a file, and each run must finish. It goes on where it has stopped. SEEDS sets their number;
+# DO="--only 17 --keep" runs one seed, and keeps its files.
+preemption: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m preemption $(if $(SEEDS),--seeds $(SEEDS)) $(DO)
 
 # Send a node a million wrong messages while it trains; then feed damaged texts to every parser and odd vectors to the
 # compiled arithmetic for MINUTES. SANITIZE=1 does the second part alone, in a process whose compiled code ends it at the
