@@ -49,11 +49,15 @@ def default_folder() -> Path:
     return ROOT / "build" / f"preemption-{digest.hexdigest()[:12]}"
 
 
+def empty(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
+
+
 async def try_seed(seed: int, folder: Path, *, keep: bool) -> dict[str, object]:
     """Run one seed, print it if it fails, and return its result."""
     plan, began = draw_plan(seed), time.monotonic()
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
+    empty(folder)
     async with node_group(folder) as nodes:
         outcome = await Trial(plan, nodes).run()
         wrong = judge(outcome)
