@@ -19,8 +19,6 @@ x-environment: &environment
   # The service `key` makes it: only who has it is let in.
   ADPSGD_KEY_FILE: /etc/adpsgd-key/run.key
   ADPSGD_OUTPUT: /runs
-  # Passes over the data by all nodes together: EPOCHS=1000 docker compose up --detach
-  ADPSGD_EPOCHS: ${EPOCHS:-200}
   # A node whose run is over stays, so that its status, metrics and model can be looked at; and is not started anew.
   ADPSGD_STAY: "true"
   # torch would start a thread for every core of the machine, not of the container.
@@ -28,7 +26,9 @@ x-environment: &environment
 
 x-node: &node
   image: adpsgd-node:0.9.0.dev0
-  command: ["up"]
+  # Passes over the digits by all nodes together: EPOCHS=1000 docker compose up --detach
+  # The number is part of the command, so that it goes when your own script replaces the command.
+  command: ["up", "--epochs=${EPOCHS:-200}"]
   user: "10001:10001"
   read_only: true
   cap_drop: [ALL]

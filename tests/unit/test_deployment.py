@@ -88,6 +88,14 @@ def test_a_users_script_has_the_settings_of_the_base_but_runs_unchanged_and_with
     assert "adpsgd" not in (ROOT / "k8s/overlays/user-script/train.py").read_text()
 
 
+def test_nothing_that_runs_a_users_script_overrides_its_length() -> None:
+    for place in ("deploy/node.toml", "examples/node.toml", "k8s/overlays/user-script/node.toml"):
+        target = tomllib.loads((ROOT / place).read_text()).get("target", {})
+        assert not target.keys() & {"epochs", "steps", "samples"}, place
+    for place in ("compose.yaml", "deploy/adpsgd-node@.service", "k8s/base/statefulset.yaml"):
+        assert not re.search("ADPSGD_(EPOCHS|STEPS|SAMPLES)", (ROOT / place).read_text()), place
+
+
 def test_readme_scrapes_the_pods_as_the_whole_configuration_does() -> None:
     shown = PageCodeBlocks((ROOT / "README.md").read_text(), "yaml").take("scrape_configs")
     assert shown in (ROOT / "deploy/prometheus-kubernetes.yml").read_text()
@@ -108,9 +116,9 @@ def test_systemd_takes_a_stop_before_the_runs_end_for_no_failure() -> None:
 
 def test_compose_leaves_a_node_time_to_leave() -> None:
     given = dict(re.findall(r"^  (ADPSGD_\w+): \"?([^\"\n]+?)\"?$", (ROOT / "compose.yaml").read_text(), re.MULTILINE))
-    given |= {"ADPSGD_NAME": "node-0", "ADPSGD_ADVERTISE": "node-0:7400", "ADPSGD_EPOCHS": "200"}
+    given |= {"ADPSGD_NAME": "node-0", "ADPSGD_ADVERTISE": "node-0:7400"}
     config = compose(NodeConfig, None, {}, given)
-    assert len(given) >= 10
+    assert len(given) >= 9
     assert kill_after_s("compose.yaml", r"stop_grace_period: (\d+)s") >= config.drain_timeout_s + LEAST_MARGIN_S
 
 
