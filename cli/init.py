@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from adpsgd_node.config import compose
+from adpsgd_node.daemon.config.private_folder import KEY_FILE, RUNS, prepare_key_folder, usual_key_file
 from adpsgd_node.daemon.config.settings import NodeConfig, default_name, split_address
 from adpsgd_node.daemon.membership.own_address import own_address
 from adpsgd_node.errors import AdpsgdError, ConfigError
@@ -21,7 +22,6 @@ from adpsgd_node.errors import AdpsgdError, ConfigError
 PORT = 7400
 IPV6 = 6
 ANY_LOCAL_PORT = "127.0.0.1:0"
-KEY_FILE = "run.key"
 DEFAULT_RUN = "default"
 
 
@@ -75,7 +75,8 @@ def init(
         network |= {"seeds": joined} | ({"listen": ANY_LOCAL_PORT} if local else {})
     key = None
     if not local:
-        key = Path(asker.text("File with the run's key", key_file, KEY_FILE) if joined else key_file or KEY_FILE)
+        new = key_file or usual_key_file(Path(RUNS, DEFAULT_RUN, default_name()))  # the same for all runs and nodes
+        key = Path(asker.text("File with the run's key", key_file, KEY_FILE) if joined else new)
         network["key_file"] = str(key.expanduser().absolute())
         if joined and not key.exists():
             raise ConfigError(
@@ -130,6 +131,7 @@ def _provide_key(path: Path) -> str:
 
     if path.exists():
         return f", which uses the existing key {read_keys(path)[0].fingerprint} in {path}"
+    prepare_key_folder(path)
     made = new_key()
     write_keys(path, (made,), replace=False)
     return f", and {path} with the run's new key, which encrypts traffic between nodes"

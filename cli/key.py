@@ -35,7 +35,8 @@ def new(
         return
     write_keys(file, (made,), replace=False)
     print(
-        f"wrote key {made.fingerprint} to {file}. Copy it to every machine (scp keeps it secret). Then start each node:"
+        f"wrote key {made.fingerprint} to {file}. Keep it out of git, and copy it to every machine (scp keeps it "
+        "secret). Then start each node:"
     )
     print(f"  adpsgd-node up --key-file {file} --listen 0.0.0.0:7400 --seeds MACHINE-1:7400,MACHINE-2:7400")
 

@@ -18,6 +18,7 @@ from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.checkpoint.store import wait_for_lease
 from adpsgd_node.config import supports_control_sequences, wants_color
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
+from adpsgd_node.daemon.config.private_folder import hide_run_from_git
 from adpsgd_node.daemon.config.settings import NodeConfig, split_address
 from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import AdminHost
@@ -27,7 +28,7 @@ from adpsgd_node.daemon.control.http import HttpServer, page_url, who_reaches
 from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
 from adpsgd_node.daemon.control.node_files import TOLD_TO_LEAVE, ExitNote
 from adpsgd_node.daemon.leaving.drain import Drain
-from adpsgd_node.daemon.leaving.next_step import next_step, store_command
+from adpsgd_node.daemon.leaving.next_step import next_step
 from adpsgd_node.daemon.lifecycle.conclusion import Conclusion
 from adpsgd_node.daemon.lifecycle.join_timeout import watch_join
 from adpsgd_node.daemon.lifecycle.last_message import log_next_step, read_files, warn_of_disk
@@ -36,6 +37,8 @@ from adpsgd_node.daemon.lifecycle.script_runner import ScriptRunner
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.run.command_file import store_command
+from adpsgd_node.daemon.run.next_commands import NO_COMMAND, StartCommand
 from adpsgd_node.daemon.runtime.disk import check_writable
 from adpsgd_node.daemon.runtime.message_checks import MessageChecks
 from adpsgd_node.daemon.runtime.process import collect_soon, keep_freed_memory
@@ -89,7 +92,7 @@ def run(
     notes: Sequence[str] = (),
     *,
     invites: bool = False,
-    again: str = "",
+    again: StartCommand = NO_COMMAND,
 ) -> int:
     """Run one node until its script ends, it is told to stop, or it cannot continue. Returns the exit code.
 
@@ -145,9 +148,11 @@ class App:
         writer: NodeOutput,
         *,
         invites: bool = False,
-        again: str = "",
+        again: StartCommand = NO_COMMAND,
     ) -> None:
-        self._again = again
+        self._start_command = again
+        self._again = again.shown
+        """The command that starts this node again, as its messages show it."""
         self._invites = invites
         self._config = config
         self._script = script
@@ -198,9 +203,10 @@ class App:
             # first, as another node with this name would use the same folders and often the same ports
             command_files.lock_name()
             check_writable(self._config.folder)
+            hide_run_from_git(self._config.folder, self._config.run)
             await self._build()
             self._writer.open_copy(self._config.folder / LOG_FILE)
-            await in_thread(partial(store_command, self._config.folder, self._again))
+            self._again = await in_thread(partial(store_command, self._config.folder, self._start_command))
             await command_files.open()
             self._tasks.start("admin socket", command_files.keep())
             http = await self._serve_http()

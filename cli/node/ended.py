@@ -12,8 +12,8 @@ from adpsgd_node.daemon.leaving.next_step import (
     files_of_run,
     is_done,
     next_step,
-    stored_command,
 )
+from adpsgd_node.daemon.run.command_file import stored_command
 
 
 def last_ended(selector: NodeSelector) -> ExitNote | None:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import ast
 import gc
+import itertools
 import os
 import re
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, NamedTuple
 from warnings import catch_warnings
@@ -26,10 +27,10 @@ from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settin
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.run.next_commands import again_command, as_options, child_variables
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
-from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, without_option
+from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE
 from adpsgd_node.errors import ConfigError, JoinError
 from adpsgd_node.system.processor import usable_processors
-from adpsgd_node.text import shell_join
+from adpsgd_node.text import join_names
 
 DEFAULT_SCRIPT = ("-m", "adpsgd_node.tasks.digits")
 _INTERPRETER = re.compile(r"python[\d.]*t?")
@@ -73,7 +74,7 @@ AUTO = "auto"
 def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) -> list[str]:
     """Return a warning if a script gets options of `up` that it does not seem to know, else an empty list.
 
-    more: further options of the calling command, each with a value.
+    more: further options of the calling command.
     """
     path = script_file(command)
     if path is not None and entry_point(str(path)):
@@ -84,39 +85,29 @@ def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) 
     words = sys.argv[1:]
     before = words[1 : len(words) - len(arguments) - 1]  # the options typed before the script
     given_to_node = {word.partition("=")[0] for word in before}
-    options = [(flag, typed) for flag, typed in _node_options(arguments, more) if flag not in given_to_node]
+    options = [flag for flag in _node_options(arguments, more) if flag not in given_to_node]
     if not options:
         return []
     script = command[start - 1]
     is_own_module = is_module and script not in LAUNCHERS.values()
     source = "" if path is None else with_imports(path, script.partition(".")[0] if is_own_module else "")
-    unknown = [word for flag, typed in options if not _takes(source, flag) for word in typed]
+    unknown = list(dict.fromkeys(flag for flag in options if not _takes(source, flag)))
     if not unknown:
         return []
-    if (shown := without_option("--join", before)) != before:  # its value may be the token itself
-        before = ["--join", "TOKEN_OR_FILE", *shown]
     # The script keeps its arguments. A library may parse them, and the script would then train with a default instead.
-    better = shell_join(["adpsgd-node", *words[:1], *unknown, *before, script, *arguments])
     return [
-        f"options after the script go to the script, but {script} does not seem to know {shlex.join(unknown)}. "
-        "If the script rejects that, move it before the script. To give it to both the node and the script, type: "
-        f"{better}"
+        f"options after the script go to the script, but {script} does not seem to know {join_names(unknown)}. "
+        "If the script rejects that, move it before the script. To give it to both the node and the script, type it "
+        "before and after the script"
     ]
 
 
-def _node_options(arguments: Sequence[str], more: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
-    """Yield each option of `up` among a script's arguments: its flag, and its words as they were typed."""
-    takes_value = {setting.flag: not setting.is_switch for setting in settings(NodeConfig) if not setting.retired}
-    takes_value |= {"--config": True, "--per-gpu": False, "--ranks": True, "--invite": False, "--fresh": False}
-    takes_value |= {"--detach": False}
-    takes_value |= dict.fromkeys(more, True)
-    words = list(arguments)
-    while words and words[0] != "--":
-        word = words.pop(0)
-        flag, equals, _ = word.partition("=")
-        if flag in takes_value:
-            value_follows = takes_value[flag] and not equals and words and not words[0].startswith("--")
-            yield flag, [word, words.pop(0)] if value_follows else [word]
+def _node_options(arguments: Sequence[str], more: Sequence[str]) -> list[str]:
+    """Return the options of `up` among a script's arguments, without their values, which may be secrets."""
+    known = {setting.flag for setting in settings(NodeConfig) if not setting.retired}
+    known |= {"--config", "--per-gpu", "--ranks", "--invite", "--fresh", "--detach", *more}
+    flags = (word.partition("=")[0] for word in itertools.takewhile(lambda word: word != "--", arguments))
+    return [flag for flag in flags if flag in known]
 
 
 def _takes(source: str, flag: str) -> bool:
@@ -314,7 +305,7 @@ def _name_in_run(config: NodeConfig, from_token: Mapping[str, object]) -> str:
     except JoinError as error:
         if "adpsgd-node " in str(error):
             raise
-        raise type(error)(f"{error}. To try again, type: {again_command(config, from_token)}") from None
+        raise type(error)(f"{error}. To try again, type: {again_command(config, from_token).shown}") from None
 
 
 def with_token_or_invitation(

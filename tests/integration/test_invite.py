@@ -168,7 +168,8 @@ async def test_the_command_that_a_new_run_prints_brings_the_next_node_into_it(no
     assert "only nodes on this machine can join the run" in first.text()
     words = _command(first)
     script = words.index(str(TRAINER))
-    second = nodes.start("n0-2", *words[2:script], script=[*words[script:]], run="my-run")
+    assert words[script + 1 :] == ["<arguments>"]
+    second = nodes.start("n0-2", *words[2:script], run="my-run")
     await second.training()
     await first.sees("n0-2", MemberState.ALIVE)
     assert "starts run" not in second.text()

@@ -144,7 +144,7 @@ async def test_a_script_whose_run_is_over_writes_its_model_although_the_node_lea
     first, _ = await nodes.start_together("n0", "n1", options=["--samples=400"], scripts=scripts)
     await first.wait_for(lambda s: s.self_member.phase is Phase.SETTLING, "the end of its part")
     first.signal(signal.SIGTERM)
-    assert await first.ended() == 0, first.text()
+    assert await first.ended() == UNFINISHED_EXIT_CODE, "the script was stopped, so it has to run once more"
     assert first.model.exists()
 
 

@@ -22,6 +22,7 @@ from adpsgd_node.config import runtime_dir
 from adpsgd_node.daemon.app import App
 from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from adpsgd_node.daemon.control import node_files
+from adpsgd_node.daemon.run.next_commands import StartCommand
 from adpsgd_node.daemon.status.verdict import judge_end
 from lifecycle import memory_life
 from lifecycle.machine import LIFE, Machine, ProcessEnd, virtual_machine
@@ -109,7 +110,7 @@ class Lone:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Lone]:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setattr(memory_life, "App", partial(App, again=COMMAND))
+    monkeypatch.setattr(memory_life, "App", partial(App, again=StartCommand(COMMAND, COMMAND)))
     with virtual_machine() as machine:
         yield Lone(machine)
         print(*machine.log, sep="\n")  # pytest shows this if the test fails

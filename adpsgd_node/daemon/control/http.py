@@ -13,11 +13,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cache
 from importlib.resources import files
+from typing import Any
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.log import server_logger
 
+from adpsgd_node.daemon.control.hidden_paths import without_paths
 from adpsgd_node.errors import BindError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.acceptor import why_not_bound
@@ -49,6 +51,8 @@ _HEADERS = {
 
 _OPEN = frozenset({"/healthz", "/readyz"})
 """Paths that need no token, as an orchestrator's probes have none."""
+_PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
+"""Headers by which a proxy on this machine shows that its client is elsewhere."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,11 +239,13 @@ class HttpServer:
     async def _readyz(self, request: web.Request) -> web.Response:
         if (reason := self._sources.unready()) is None:
             return _text("ready\n")
-        return _text(f"not ready: {reason}\n" if self._has_token(request) else "not ready\n", status=503)
+        return _text(
+            f"not ready: {_for_client(request, reason)}\n" if self._has_token(request) else "not ready\n", status=503
+        )
 
     async def _status(self, request: web.Request) -> web.Response:
         if not _wants_page(request):
-            response = _text(self._sources.status())
+            response = _text(_for_client(request, self._sources.status()))
         else:
             page = status_page()
             response = web.Response(body=page.body, content_type="text/html", charset="utf-8")
@@ -247,14 +253,14 @@ class HttpServer:
         response.headers["Vary"] = "Accept"
         return response
 
-    async def _status_json(self, _: web.Request) -> web.Response:
-        return web.json_response(self._sources.status_json())
+    async def _status_json(self, request: web.Request) -> web.Response:
+        return web.json_response(_for_client(request, self._sources.status_json()))
 
     async def _history(self, _: web.Request) -> web.Response:
         return web.json_response(self._sources.history())
 
-    async def _explain(self, _: web.Request) -> web.Response:
-        return _text(f"{self._sources.explanation()}\n")
+    async def _explain(self, request: web.Request) -> web.Response:
+        return _text(f"{_for_client(request, self._sources.explanation())}\n")
 
 
 class _Complaints(logging.Filter):
@@ -277,6 +283,12 @@ class _Complaints(logging.Filter):
                 "status page"
             )
         return False
+
+
+def _for_client(request: web.Request, content: object) -> Any:
+    """Return a text or a JSON object as this client may see it: only one on this machine gets paths."""
+    is_local = is_loopback(request.remote or "") and not any(name in request.headers for name in _PROXY_HEADERS)
+    return content if is_local else without_paths(content)
 
 
 def _text(text: str, status: int = 200) -> web.Response:

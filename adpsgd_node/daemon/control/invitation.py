@@ -14,6 +14,7 @@ from adpsgd_node.daemon.membership.reachability import is_undecided
 from adpsgd_node.daemon.membership.wsl import wsl_advice
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.script.identity import as_typed
+from adpsgd_node.daemon.script.typed_command import without_arguments
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.ids import Address, numbered_name
 from adpsgd_node.net.interfaces import Rank, interface_addresses
@@ -145,7 +146,7 @@ def _line(config: NodeConfig, seed: Address, listen: str, command: Sequence[str]
         variables = [f"{ENVIRONMENT_PREFIX}{one.name.upper()}={shell_join([str(value)])}" for one, value in given]
         return " ".join([*variables, "python SCRIPT"])
     words = [word for setting, value in given for word in _option(setting, value)]
-    return shell_join(["adpsgd-node", "up", *words, *as_typed(command)])
+    return f"adpsgd-node up {without_arguments([*words, *as_typed(command)])}"
 
 
 def _option(setting: Setting, value: str | bool) -> tuple[str, ...]:

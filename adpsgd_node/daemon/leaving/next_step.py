@@ -6,36 +6,11 @@ files, not from the node's memory, so they also hold for a node that was killed.
 
 from __future__ import annotations
 
-import contextlib
-import os
-import shlex
 from pathlib import Path
 
 from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
 from adpsgd_node.checkpoint.stored_model import is_index
 from adpsgd_node.checkpoint.stored_progress import progress_of
-from adpsgd_node.text import read_text
-
-COMMAND_FILE = "command.txt"
-"""File in the output folder with two lines: the node's working directory, and the command that starts it again."""
-MAX_COMMAND_BYTES = 1 << 20
-
-
-def store_command(output: Path, command: str) -> None:
-    """Store the command that starts this node again, for `stored_command`. command: empty if it is not known."""
-    with contextlib.suppress(OSError, UnicodeError):  # the file is a convenience: the log has the command, too
-        (output / COMMAND_FILE).unlink(missing_ok=True)
-        if command:
-            (output / COMMAND_FILE).write_text(f"{os.getcwd()}\n{command}\n", encoding="utf-8")
-
-
-def stored_command(output: Path) -> str:
-    """Return the command that starts a folder's node again, from the present directory; empty if it is not known."""
-    try:
-        directory, _, command = read_text(output / COMMAND_FILE, MAX_COMMAND_BYTES).strip().partition("\n")
-        return command if directory == os.getcwd() or not command else f"cd {shlex.quote(directory)} && {command}"
-    except (OSError, ValueError):
-        return ""
 
 
 def files_of_run(output: Path, run: str, checkpoints: Path | None = None) -> RunFolder | None:

@@ -34,12 +34,25 @@ class _Typed(NamedTuple):
     """Those of `adpsgd-node`; empty if a script has started this node."""
 
 
-def again_command(config: NodeConfig, from_token: Mapping[str, object]) -> str:
-    """Return the command that starts this node again; empty if `up` has not started it.
+class StartCommand(NamedTuple):
+    """The command that starts a node again; both forms are empty if `up` has not started the node."""
+
+    true: str = ""
+    """With the script's arguments, which may be secrets."""
+    shown: str = ""
+    """With a placeholder for those arguments, for logs and messages."""
+
+
+NO_COMMAND = StartCommand()
+
+
+def again_command(config: NodeConfig, from_token: Mapping[str, object]) -> StartCommand:
+    """Return the command that starts this node again.
 
     from_token: the settings that a join token has led to, such as the seeds and the key's file.
     """
-    return _command(config, _typed(from_token), ())
+    typed = _typed(from_token)
+    return StartCommand(_command(config, typed, (), for_log=False), _command(config, typed, ()))
 
 
 def continue_command(config: NodeConfig, key_file: Path | None) -> str:
@@ -95,11 +108,11 @@ def _command_for_run(config: NodeConfig, options: Sequence[str]) -> str:
     return _command(config, typed, [*options, f"--name={name}", *shared])
 
 
-def _command(config: NodeConfig, typed: _Typed, options: Sequence[str]) -> str:
-    """Return the typed command with these options, and without `--fresh` and secrets."""
+def _command(config: NodeConfig, typed: _Typed, options: Sequence[str], *, for_log: bool = True) -> str:
+    """Return the typed command with these options, and without `--fresh` and a token. See `command_with`."""
     # The user has given up the model of that start, not the one that this node has trained since.
     arguments = [*typed.arguments[:1], *without_option("--drop-own-model", typed.arguments[1:])]
-    command = command_with(options, typed=arguments, config=config)
+    command = command_with(options, typed=arguments, config=config, for_log=for_log)
     return command and typed.prefix + command
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_node.daemon.script.identity import names_launcher, started_by_ranks
+from adpsgd_node.daemon.script.identity import names_launcher, script_name, started_by_ranks
 from adpsgd_node.errors import ConfigError
 
 OWN_TASKS = "adpsgd_node."
@@ -32,7 +32,7 @@ class Script:
     """A training script as a command line."""
 
     name: str
-    """The script and its arguments, as the user gave them."""
+    """The name of its file or module, for the log. Its arguments may be secrets."""
     argv: tuple[str, ...]
     folder: Path | None = None
     """Where Python looks first for the modules that the script imports; None: not among the user's files."""
@@ -40,7 +40,7 @@ class Script:
     @classmethod
     def of(cls, arguments: tuple[str, ...]) -> Script:
         """Build the script that `python ARGUMENTS...` would run; the CLI has checked that the file or module exists."""
-        name, is_module = " ".join(arguments), arguments[:1] == ("-m",)
+        name, is_module = script_name(arguments), arguments[:1] == ("-m",)
         if is_module and arguments[1].startswith(OWN_TASKS):
             return cls(name, (sys.executable, "-P", *arguments))  # -P: our own tasks import none of the user's files
         return cls(name, (sys.executable, *arguments), Path.cwd() if is_module else Path(arguments[0]).resolve().parent)
@@ -57,7 +57,9 @@ class Script:
         if (script := started_by_ranks(words)) and Path(script[0]).is_file():  # a console command has no .py
             at = len(words) - len(script)
         if not at:
-            raise ConfigError(f"--auto finds no file that ends in .py in `{self.name}`: use --ranks, not a launcher")
+            raise ConfigError(
+                f"--auto finds no file that ends in .py among the arguments of {self.name}: use --ranks, not a launcher"
+            )
         return replace(self, argv=(python, *words[:at], AUTO, run, *words[at:]))
 
     def hidden_modules(self) -> list[Path]:

@@ -1,11 +1,14 @@
-"""Show the command that has started this node with other options, so that the user can copy it from a warning."""
+"""Show the command that has started this node with other options, so that the user can copy it from a warning.
+
+Any argument of the script may be a secret, so a command for a log has a placeholder instead of these arguments.
+"""
 
 from __future__ import annotations
 
 import functools
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from adpsgd_node.config import JOIN_VARIABLE, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -20,8 +23,8 @@ _TARGETS = ("--epochs", "--samples", "--steps")
 _REPEATED = ("--counter", "--batches")
 _SWITCHES = ("-m", "--invite", "--fresh", "--per-gpu", "--detach")
 """The options of `up` that take no value, and are not settings."""
-_SECRET = re.compile(r"(.*[-_.])?(token|key|secret|password)", re.IGNORECASE)
-"""Names of a script's options whose values must stay out of the log, such as `--hub_token`."""
+ARGUMENTS = "<arguments>"
+"""Stands for the script's arguments. A shell refuses a command with it, so that no script starts without them."""
 
 
 def combined(earlier: Sequence[str], options: Sequence[str]) -> list[str]:
@@ -37,14 +40,17 @@ def combined(earlier: Sequence[str], options: Sequence[str]) -> list[str]:
     return [word for option in (*kept, *added) for word in option]
 
 
-def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeConfig, by_token: bool = False) -> str:
-    """Return this node's shell command with `options` added, without secrets; empty if `up` has not started the node.
+def command_with(
+    options: Sequence[str], *, typed: Sequence[str], config: NodeConfig, by_token: bool = False, for_log: bool = True
+) -> str:
+    """Return this node's shell command with `options` added, without a token; empty if `up` has not started the node.
 
     An option replaces its earlier value, and a target replaces the other targets. `--fresh` is left out, as the command
     is meant to continue the run.
 
     typed: the arguments of `adpsgd-node`.
     by_token: whether the environment has a join token, for which the command gets a placeholder.
+    for_log: whether the command gets a placeholder for the script's arguments.
     """
     if not typed or typed[0] not in ("up", "run"):
         return ""
@@ -63,7 +69,15 @@ def command_with(options: Sequence[str], *, typed: Sequence[str], config: NodeCo
             added[:0] = [[flag, name] for name in earlier if name != "none" and [flag, name] not in added]
     kept = [_without_token(option) for option in own if _flag(option) not in {*replaced, "--fresh"}]
     words = [word for option in sorted([*kept, *added], key=lambda option: option == ["-m"]) for word in option]
-    return f"{JOIN_VARIABLE}=TOKEN " * by_token + shell_join(["adpsgd-node", typed[0], *words, *_masked(script)])
+    join = without_arguments if for_log else shell_join
+    return f"{JOIN_VARIABLE}=TOKEN " * by_token + f"adpsgd-node {typed[0]} {join([*words, *script])}".rstrip()
+
+
+def without_arguments(words: Sequence[str]) -> str:
+    """Return arguments of `up` for a shell, with a placeholder for those that go to the script."""
+    _, script = _split(words)
+    arguments = script[2:] if script and script[0] == "--" else script[1:]
+    return shell_join(words[: len(words) - len(arguments)]) + f" {ARGUMENTS}" * bool(arguments)
 
 
 def without_option(flag: str, words: Sequence[str]) -> list[str]:
@@ -92,19 +106,3 @@ def _without_token(option: list[str]) -> list[str]:
     """Replace the value of `--join` by a placeholder, unless it is the name of a file."""
     is_token = _flag(option) == "--join" and not os.path.isfile(option[-1].removeprefix("--join="))
     return ["--join", "TOKEN"] if is_token else option
-
-
-def _masked(script: Sequence[str]) -> Iterator[str]:
-    """Yield the script and its arguments, with placeholders for values that look secret by their option's name."""
-    is_secret = False
-    for word in script:
-        name, equals, _ = word.partition("=")
-        if is_secret and not word.startswith("--"):
-            yield "SECRET"
-        else:
-            yield f"{name}=SECRET" if equals and _is_secret(name) else word
-        is_secret = word.startswith("-") and not equals and _is_secret(name)
-
-
-def _is_secret(name: str) -> bool:
-    return name == "--join" or _SECRET.fullmatch(name) is not None

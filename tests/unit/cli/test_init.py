@@ -25,7 +25,7 @@ def test_two_machines_end_up_in_one_run_with_one_key(folder: Path, cli, monkeypa
     cli("init", "--run=mine", "--samples=200k", "-y")
     first = compose(NodeConfig, folder / "node.toml", {}, {})
     (folder / "other").mkdir()
-    (folder / "other/run.key").write_bytes((folder / "run.key").read_bytes())  # as scp does
+    (folder / "other/run.key").write_bytes(first.network.key_file.read_bytes())  # as scp does
     monkeypatch.chdir(folder / "other")
     assert "adpsgd-node up --config node.toml --invite --auto train.py" in cli.out
     cli("init", "--run=mine", "--seeds=192.0.2.7:7400", "--name=b", "--address=gpu-b:7500")
@@ -44,7 +44,7 @@ def test_nodes_of_one_machine_need_no_key(folder: Path, cli) -> None:
     assert second.network.seeds == (first.network.listen,)
     assert second.network.listen != first.network.listen
     assert second.name != first.name
-    assert not (folder / "run.key").exists()
+    assert not list(folder.rglob("*.key"))
 
 
 @pytest.mark.parametrize(
@@ -83,9 +83,9 @@ def test_existing_file_is_kept_unless_told(folder: Path, cli) -> None:
     assert "node.toml exists" in cli.error("init")
     assert (folder / "node.toml").read_text() == "mine"
     cli("init", "--force")
-    key = (folder / "run.key").read_bytes()
+    key = (path := folder / "runs/.adpsgd-private/run.key").read_bytes()
     cli("init", "--force")
-    assert (folder / "run.key").read_bytes() == key
+    assert path.read_bytes() == key
 
 
 def test_person_is_asked_and_may_take_what_is_proposed(folder: Path) -> None:

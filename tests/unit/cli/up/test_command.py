@@ -44,21 +44,19 @@ def test_what_follows_the_script_is_the_scripts(cli, daemon, typed, script, trai
 
 
 @pytest.mark.parametrize(
-    ("arguments", "command"),
+    ("arguments", "unknown"),
     [
-        (["train.py", "--epochs", "3"], "adpsgd-node up --epochs 3 train.py --epochs 3"),
-        (["train.py", "--epochs=3", "--lr", "0.1"], "adpsgd-node up --epochs=3 train.py --epochs=3 --lr 0.1"),
-        (
-            ["--name", "a", "train.py", "data dir", "--samples", "9", "--stay", "x"],
-            "adpsgd-node up --samples 9 --stay --name a train.py 'data dir' --samples 9 --stay x",
-        ),
-        (["-m", "train", "--config", "node.toml"], "adpsgd-node up --config node.toml -m train --config node.toml"),
+        (["train.py", "--epochs", "4711"], "--epochs"),
+        (["train.py", "--epochs=4711", "--lr", "0.4711"], "--epochs"),
+        (["--name", "a", "train.py", "data 4711", "--samples", "4711", "--stay", "x"], "--samples, --stay"),
+        (["-m", "train", "--config", "4711.toml"], "--config"),
     ],
 )
-def test_option_behind_a_script_that_does_not_know_it_is_pointed_out(cli, daemon, arguments, command) -> None:
+def test_option_behind_a_script_that_does_not_know_it_is_pointed_out(cli, daemon, arguments, unknown) -> None:
     cli("up", *arguments)
     (note,) = daemon.call_args.kwargs["notes"]
-    assert note.endswith(f"type: {command}")
+    assert f"does not seem to know {unknown}." in note
+    assert "4711" not in note
     assert daemon.call_args.args[1] == tuple(arguments[2:] if arguments[0] == "--name" else arguments)
 
 
@@ -132,13 +130,14 @@ def test_looking_for_a_module_runs_no_code() -> None:
             find_script(name, [], module=True)
 
 
-def test_the_command_for_the_next_start_has_the_variables_but_neither_fresh_nor_secrets(
+def test_the_command_for_the_next_start_has_the_variables_but_not_fresh_and_shows_no_arguments(
     cli, daemon, monkeypatch
 ) -> None:
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setenv("ADPSGD_RUN", "mine")
     cli("up", "--fresh", "--name", "a", "train.py", "--hub_token", "hf_1")
-    assert daemon.call_args.kwargs["again"] == "ADPSGD_RUN=mine adpsgd-node up --name a train.py --hub_token SECRET"
+    again, start = daemon.call_args.kwargs["again"], "ADPSGD_RUN=mine adpsgd-node up --name a train.py"
+    assert (again.true, again.shown) == (f"{start} --hub_token hf_1", f"{start} <arguments>")
 
 
 @pytest.mark.parametrize("start", ["--no-stay", "--detach"])

@@ -97,7 +97,7 @@ def test_a_switch_after_the_script_is_advised_for_both_and_then_accepted(tmp_pat
     (script := tmp_path / "train.py").write_text("print()")
     monkeypatch.setattr("sys.argv", ["adpsgd-node", "up", str(script), switch, "data"])
     (warning,) = misplaced_option_warnings((str(script), switch, "data"))
-    assert warning.endswith(f"adpsgd-node up {switch} {script} {switch} data")
+    assert f"does not seem to know {switch}." in warning
     monkeypatch.setattr("sys.argv", ["adpsgd-node", "up", switch, str(script), switch, "data"])
     assert misplaced_option_warnings((str(script), switch, "data")) == []
 

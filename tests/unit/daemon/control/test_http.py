@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from adpsgd_node.daemon.control import http
 from adpsgd_node.daemon.control.http import HttpServer, HttpSources, page_url, who_reaches
@@ -64,6 +65,21 @@ async def test_each_page_shows_its_source_and_nothing_can_be_changed(url: str) -
     assert (await get(f"{url}/secrets"))[0] == 404
     for method in ("POST", "PUT", "DELETE", "PATCH"):
         assert (await get(f"{url}/status", method))[0] == 405
+
+
+@pytest.mark.parametrize("client", ["this machine", "another machine", "a proxy"])
+async def test_only_a_client_on_this_machine_gets_paths(monkeypatch, client: str) -> None:
+    problem = "cannot write /home/me/runs/a: the disk is full"
+    status = {"output": "/home/me/runs/a", "members": [{"problem": problem}]}
+    texts = dict.fromkeys(("unready", "status", "explanation"), lambda: problem)
+    if client == "another machine":
+        monkeypatch.setattr(web.BaseRequest, "remote", "192.0.2.7")
+    headers = {"X-Forwarded-For": "192.0.2.7"} if client == "a proxy" else {}
+    async with serving(replace(SOURCES, status_json=lambda: status, **texts)) as url:
+        for page in ("/", "/status", "/explain", "/readyz"):
+            *_, text = await get(url + page, **headers)
+            assert "the disk is full" in text
+            assert ("/home/me" in text) is (client == "this machine")
 
 
 async def test_readyz_follows_the_node_and_healthz_answers_whatever_else_fails() -> None:

@@ -26,7 +26,7 @@ def test_a_node_of_one_gpu_shows_the_typed_variables_and_options(monkeypatch: py
     monkeypatch.setattr(os, "environ", inherited | {"CUDA_VISIBLE_DEVICES": "1"})
     monkeypatch.setattr(sys, "argv", ["adpsgd-node", "up", "--name=b-gpu1", "train.py"])
     config = NodeConfig(name="b-gpu1")
-    assert again_command(config, {}) == f"{PREFIX} --seeds=first:1 --per-gpu train.py"
+    assert again_command(config, {}).true == f"{PREFIX} --seeds=first:1 --per-gpu train.py"
     assert drop_command(config) == f"{PREFIX} --seeds=first:1 --per-gpu --drop-own-model train.py"
     assert continue_command(config, None) == f"{PREFIX} --per-gpu --seeds= --name=b train.py"
 
@@ -34,5 +34,5 @@ def test_a_node_of_one_gpu_shows_the_typed_variables_and_options(monkeypatch: py
 def test_a_node_that_its_script_has_started_has_no_typed_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["adpsgd-node", "up", "--trainer-fd=5"])
     config = NodeConfig(name="b")
-    assert again_command(config, {}) == ""
+    assert again_command(config, {}) == ("", "")
     assert continue_command(config, None) == "adpsgd-node up --seeds= --name=b SCRIPT"

@@ -12,22 +12,18 @@ from adpsgd_node.daemon.script.typed_command import command_with
 @pytest.mark.parametrize(
     ("typed", "given", "options", "expected"),
     [
-        ("--auto --epochs 4 t.py --epochs 9", {"epochs": "4"}, "--steps 50", "--auto --steps 50 t.py --epochs 9"),
+        ("--auto --epochs 4 t.py --epochs 9", {"epochs": "4"}, "--steps 50", "--auto --steps 50 t.py <arguments>"),
         ("--steps=4 --fresh --invite t.py", {"steps": "4"}, "--steps 50", "--invite --steps 50 t.py"),
         ("--config n.toml t.py", {"epochs": "4"}, "--steps 50", "--config n.toml --steps 50 --epochs= t.py"),
-        ("--no-thaw --ranks 2 -m train -m", {}, "--thaw", "--ranks 2 --thaw -m train -m"),
-        ("--per-gpu -- torchrun t.py", {}, "--thaw", "--per-gpu --thaw -- torchrun t.py"),
+        ("--no-thaw --ranks 2 -m train -m", {}, "--thaw", "--ranks 2 --thaw -m train <arguments>"),
+        ("--per-gpu -- torchrun t.py", {}, "--thaw", "--per-gpu --thaw -- torchrun <arguments>"),
         ("--counter i t.py", {"counter": "i"}, "--counter j", "--counter i --counter j t.py"),
         ("--counter i t.py", {"counter": "i"}, "--counter none", "--counter none t.py"),
         ("--counter=none t.py", {"counter": "none"}, "--counter j", "--counter j t.py"),
         ("--join=abc t.py", {}, "--thaw", "--join TOKEN --thaw t.py"),
         ("--join token.txt --key-file k t.py", {}, "--thaw", "--join token.txt --key-file k --thaw t.py"),
-        (
-            "t.py --hub_token a --api-key=b --tokens 3",
-            {},
-            "--thaw",
-            "--thaw t.py --hub_token SECRET --api-key=SECRET --tokens 3",
-        ),
+        ("t.py postgresql://me:secret@db -psecret", {}, "--thaw", "--thaw t.py <arguments>"),
+        ("-- t.py", {}, "--thaw", "--thaw -- t.py"),
     ],
 )
 def test_options_are_added_or_replaced(

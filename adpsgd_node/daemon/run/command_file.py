@@ -1,0 +1,56 @@
+"""Store the command that starts a node again, without showing the script's arguments in the output folder.
+
+Any argument may be a secret. So a command with arguments goes into a shell file in the private folder, and messages and
+`command.txt` give the command that runs this file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from pathlib import Path
+
+from adpsgd_node.daemon.config.private_folder import create_private_folder, private_folder
+from adpsgd_node.daemon.run.next_commands import StartCommand
+from adpsgd_node.system.file_sync import write_atomically
+from adpsgd_node.text import read_text, shell_join
+
+COMMAND_FILE = "command.txt"
+"""File in the output folder with two lines: the node's working directory, and the command that starts it again."""
+MAX_COMMAND_BYTES = 1 << 20
+
+
+def store_command(output: Path, command: StartCommand) -> str:
+    """Store the command that starts this node again. Return it as messages may show it; empty if it is not known."""
+    shown = command.shown
+    if command.true != command.shown:
+        with contextlib.suppress(OSError):  # the user then has to fill in the arguments
+            shown = shell_join(["bash", str(_store_privately(output, command.true))])
+    with contextlib.suppress(OSError, UnicodeError):  # the file is a convenience: the log has the command, too
+        (output / COMMAND_FILE).unlink(missing_ok=True)
+        if shown:
+            (output / COMMAND_FILE).write_text(f"{os.getcwd()}\n{shown}\n", encoding="utf-8")
+    return shown
+
+
+def stored_command(output: Path) -> str:
+    """Return the command that starts a folder's node again, from the present directory; empty if it is not known."""
+    try:
+        directory, _, command = read_text(output / COMMAND_FILE, MAX_COMMAND_BYTES).strip().partition("\n")
+        return command if directory == os.getcwd() or not command else f"{shell_join(['cd', directory])} && {command}"
+    except (OSError, ValueError):
+        return ""
+
+
+def _store_privately(output: Path, command: str) -> Path:
+    """Write a shell file that runs the command, and that only its owner can read. Raises `OSError`."""
+    folder = private_folder(output)
+    create_private_folder(folder)
+    # Output folders of different runs have the same name, and share the private folder.
+    path = folder / f"{output.name}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}.sh"
+    with write_atomically(path) as file:
+        with contextlib.suppress(PermissionError):  # a mounted bucket or a FAT disk has no modes
+            os.fchmod(file.fileno(), 0o600)
+        file.write(os.fsencode(f"{shell_join(['cd', os.getcwd()])} || exit\nexec env {command}\n"))
+    return path
