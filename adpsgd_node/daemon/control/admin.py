@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.lock import Lock, lock_file
 from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import AdpsgdError, BindError, NameInUseError, RemoteError
 from adpsgd_node.ids import numbered_name
 from adpsgd_node.net.admin import AdminMethod, AdminServer, ask_admin, daemon_pid
+from adpsgd_node.system.file_lock import Lock, lock_file
 from adpsgd_node.wire.admin import (
     STATUS_REQUEST,
     Draining,

@@ -10,12 +10,12 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from adpsgd_node.checkpoint.lock import Lock
 from adpsgd_node.config import runtime_dir
 from adpsgd_node.daemon.control import node_files
 from adpsgd_node.daemon.control.admin import Admin, AdminHost, hold_name
 from adpsgd_node.daemon.control.node_files import note_log, socket_path
 from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.system.file_lock import Lock
 from adpsgd_node.telemetry.log import EventLog
 
 POLL_INTERVAL_S = 5.0

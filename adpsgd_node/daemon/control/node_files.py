@@ -19,10 +19,10 @@ import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from adpsgd_node.checkpoint.lock import is_locked
 from adpsgd_node.config import runtime_dir
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
+from adpsgd_node.system.file_lock import is_locked
 
 _DIGEST_LENGTH = 16
 _UP_COMMAND = re.compile(r"adpsgd-node (up|run) ")
