@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import codecs
+import io
+import json
 import math
 import shlex
 import unicodedata
@@ -10,13 +11,6 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 _MAX_NAMES = 5
-_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
-
-
-def decode(content: bytes) -> str:
-    """Decode UTF-8, or UTF-16 after a byte-order mark; all line ends become newlines. Raises `UnicodeDecodeError`."""
-    encoding = next((encoding for mark, encoding in _MARKS if content.startswith(mark)), "utf-8")
-    return content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read_text(path: Path, max_bytes: int) -> str:
@@ -24,12 +18,12 @@ def read_text(path: Path, max_bytes: int) -> str:
     with path.open("rb") as file:
         content = file.read(max_bytes + 1)
     if len(content) > max_bytes:
-        limit = f"{max_bytes >> 20} MiB" if max_bytes >> 20 else f"{max_bytes / 1024:.3g} KiB"
-        raise ValueError(f"it is larger than {limit}, so it is probably not the right file")
+        raise ValueError(f"it is larger than {binary_size(max_bytes)}, so it is probably not the right file")
     try:
-        text = decode(content)
+        # Not simply "utf-8-sig": PowerShell's `>` saves a key or a token as UTF-16. All line ends become newlines.
+        text = io.TextIOWrapper(io.BytesIO(content), json.detect_encoding(content)).read()
     except UnicodeDecodeError as error:
-        line = 1 + content.count(b"\n", 0, error.start)
+        line = 1 + error.object.count(b"\n", 0, error.start)
         raise ValueError(f"line {line} is not UTF-8: save the file as UTF-8") from None
     if "\0" in text:
         raise ValueError("it is not UTF-8 text: save it as UTF-8")
@@ -80,6 +74,17 @@ def duration(seconds: float) -> str:
 def measured_duration(seconds: float) -> str:
     """Format a time as `duration` does, but with two digits if it is below a minute: `0.31 s`, `4.2 s`."""
     return f"{seconds:.2g} s" if seconds < 60 else duration(seconds)
+
+
+def binary_size(count: int) -> str:
+    """Format a limit in the largest binary unit that divides it, as users may write it in a setting: `8 MiB`.
+
+    Other sizes are formatted by `rich.filesize.decimal`, which has no binary units.
+    """
+    for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if count and count % size == 0:
+            return f"{count // size} {unit}"
+    return f"{count} bytes"
 
 
 def byte_count(count: float) -> str:

@@ -1,9 +1,7 @@
-"""Read a TOML file, even if a word processor, chat or spreadsheet has changed it, or report what is wrong."""
+"""Read a TOML file, or report what is wrong with it."""
 
 from __future__ import annotations
 
-import contextlib
-import csv
 import re
 import tomllib
 from pathlib import Path
@@ -14,10 +12,7 @@ from adpsgd_node.text import read_text
 
 _MAX_TOML_BYTES = 1 << 20
 
-_DELIMITERS = (",", ";", "\t")
-"""Separators between the cells of a spreadsheet that was saved as text."""
-
-_TYPOGRAPHY = str.maketrans({"\N{NO-BREAK SPACE}": " ", "“": '"', "”": '"', "„": '"', "‘": "'", "’": "'"})
+_BARE_VALUE = re.compile(r"(?P<key>[\w.-]+) *= *(?P<value>[\w./:~@%+=-][\w./:~@%+= -]*)")
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -31,32 +26,17 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        # Only a file that is not valid TOML is repaired: a valid one may contain typographic quotes on purpose.
-        plain = _plain(text)
-        for delimiter in (None, *_DELIMITERS):
-            with contextlib.suppress(tomllib.TOMLDecodeError, RecursionError, csv.Error):  # the first error is reported
-                return tomllib.loads(plain if delimiter is None else _from_spreadsheet(plain, delimiter))
-        raise ConfigError(f"{path} is not valid TOML: {error}{_advice(text, str(error))}") from None
-
-
-def _plain(text: str) -> str:
-    """Replace typographic quotes and blanks, and remove Markdown fences, as word processors and chats add them."""
-    return re.sub(r"^\s*```.*$", "", text.translate(_TYPOGRAPHY), flags=re.MULTILINE)
-
-
-def _from_spreadsheet(text: str, delimiter: str) -> str:
-    """Restore lines that a spreadsheet has cut at commas: remove the quotes it added, and empty cells at the end."""
-    rows = (next(csv.reader([line], delimiter=delimiter, strict=True), []) for line in text.splitlines())
-    return "\n".join(",".join(row).rstrip(",") for row in rows)
+        raise ConfigError(f"{path} is not valid TOML: {error}; {_advice(text, str(error))}") from None
 
 
 def _advice(text: str, problem: str) -> str:
-    """Return a hint if quotes around the value would fix the line, as is most often the case; else an empty text."""
+    """Return how to fix the line that `problem` names. Most often, a value lacks its quotes."""
     place = re.search(r"at line (\d+)", problem)
-    line = text.splitlines()[int(place[1]) - 1] if place else ""
-    key, _, value = (part.strip() for part in line.partition("#")[0].partition("="))
-    quoted = f'{key} = "{value}"'
-    with contextlib.suppress(tomllib.TOMLDecodeError):  # quotes do not fix it
-        if value and tomllib.loads(quoted):
-            return f"; text needs quotes: {quoted}"
-    return ""
+    line = text.split("\n")[int(place[1]) - 1 if place else -1]
+    if bare := _BARE_VALUE.fullmatch(line.partition("#")[0].strip()):
+        quoted = f'{bare["key"]} = "{bare["value"]}"'
+        try:
+            tomllib.loads(line)
+        except tomllib.TOMLDecodeError:  # otherwise the fault lies elsewhere, as with a repeated key
+            return f"text needs quotes: {quoted}"
+    return "correct it in a text editor; word processors, chats and spreadsheets change quotes, blanks and commas"

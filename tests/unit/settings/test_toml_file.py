@@ -37,17 +37,9 @@ def typographic(text: str) -> str:
         lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
         lambda text: text.replace("\n", "\r\n").encode(),
         lambda text: text.replace("\n", "\r").encode(),
-        lambda text: f"```toml\n{text}```\n".encode(),
-        lambda text: typographic(text).encode(),
-        lambda text: spreadsheet(text, cut=",", joined=",").encode("utf-8-sig"),
-        lambda text: spreadsheet(text, cut=",", joined=";").encode(),
-        lambda text: spreadsheet(text, cut=",", joined="\t").encode("utf-16"),
-        lambda text: spreadsheet(text, cut="\t", joined="\t").encode("utf-16"),
+        lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     ],
-    ids=[
-        *("utf-8 with mark", "utf-16", "utf-16 big-endian", "windows lines", "old mac lines", "fenced", "typographic"),
-        *("excel", "german excel", "excel unicode text", "one column"),
-    ],
+    ids=["utf-8 with mark", "utf-16", "utf-16 big-endian", "windows lines", "old mac lines", "powershell"],
 )
 def test_example_reads_the_same_however_it_is_saved(saved: Callable[[str], bytes], tmp_path: Path) -> None:
     text = EXAMPLE.read_text()
@@ -55,6 +47,23 @@ def test_example_reads_the_same_however_it_is_saved(saved: Callable[[str], bytes
     path.write_bytes(saved(text))
     assert path.read_bytes() != text.encode()
     assert read_toml(path) == read_toml(EXAMPLE)
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        lambda text: f"```toml\n{text}```\n",
+        typographic,
+        lambda text: spreadsheet(text, cut=",", joined=","),
+        lambda text: spreadsheet(text, cut=",", joined=";"),
+    ],
+    ids=["fenced", "typographic", "excel", "german excel"],
+)
+def test_example_that_another_program_has_changed_is_refused_with_line_and_fix(changed, tmp_path: Path) -> None:
+    path = tmp_path / "node.toml"
+    path.write_text(changed(EXAMPLE.read_text()))
+    with pytest.raises(ConfigError, match=r"is not valid TOML: .*at line \d+.*; correct it in a text editor"):
+        read_toml(path)
 
 
 def test_text_of_a_good_file_stays_as_it_is(tmp_path: Path) -> None:
@@ -67,9 +76,10 @@ def test_text_of_a_good_file_stays_as_it_is(tmp_path: Path) -> None:
     ("content", "message"),
     [
         ("a = 1\n# Größe".encode("cp1252"), "cannot be read as a configuration file: line 2 is not UTF-8"),
-        ("a = 1".encode("utf-16-le"), "cannot be read as a configuration file: it is not UTF-8 text"),
+        (b"a = 1\0\0\0", "cannot be read as a configuration file: it is not UTF-8 text"),
         (b"a" * (1 << 20) + b"a", "cannot be read as a configuration file: it is larger than 1 MiB"),
         (b"join_timeout_s = 5m", 'is not valid TOML: .*; text needs quotes: join_timeout_s = "5m"'),
+        (b"a = 1\na = 2\n", "is not valid TOML: .*; correct it"),
         (b"a = [1,", r"is not valid TOML: .*"),
         (b"a = " + b"[" * 100_000, "is not valid TOML"),
         (b'"', "is not valid TOML"),
