@@ -6,11 +6,11 @@ The file has a limited size (`RotatedFile`): a full one becomes `NAME.1`, the on
 from __future__ import annotations
 
 import contextlib
-import io
-import os
+import logging
 import threading
 from collections import deque
 from dataclasses import replace
+from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
 from adpsgd_node.telemetry.log import is_for_people
@@ -112,72 +112,31 @@ def rotated(path: Path) -> list[Path]:
     return [file for number in range(KEPT_FILES, -1, -1) if (file := _numbered(path, number)).is_file()]
 
 
-class RotatedFile(io.RawIOBase):
-    """Appends to the file at `path`. Lines that cannot be written, as on a full disk, are counted and left out."""
+class RotatedFile(RotatingFileHandler):
+    """Appends bytes to a file. Lines that cannot be written, as on a full disk, are counted and left out."""
+
+    terminator = ""
 
     def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
-        self.path = path
-        self._max_bytes = max_bytes
-        self._file: io.FileIO | None = None
+        # Latin-1 has a character for each byte, so a script's output passes unchanged.
+        super().__init__(path, maxBytes=max_bytes + 1, backupCount=KEPT_FILES, encoding="latin-1", delay=True)
         self._lost = 0
 
-    def writable(self) -> bool:
-        return True
-
-    def write(self, text: bytes) -> int:  # type: ignore[override]
+    def write(self, text: bytes) -> None:
         """Append whole lines. Never raises: training must not end because a log cannot be written."""
         lost = b"(%d lines are missing here: writing to this file failed)\n" % self._lost if self._lost else b""
         try:
-            self._append(lost + text)
+            # The file is opened again for the next lines, as a reset of the run or logrotate may move it.
+            with contextlib.closing(self):
+                self.emit(logging.makeLogRecord({"msg": (lost + text).decode("latin-1")}))
         except OSError:
             self._lost += text.count(b"\n")
-            self._release()  # opened again for the next lines: another disk may be mounted by then
         else:
             self._lost = 0
-        return len(text)
 
-    def close(self) -> None:
-        self._release()
-        super().close()
-
-    def _append(self, text: bytes) -> None:
-        """Append `text`, all or nothing, to the file or, if it is full, to a new one. Raises `OSError`."""
-        if self._file is not None and self._was_moved(self._file):  # as by a reset of the run, or by logrotate
-            self._release()
-        if self._file is None:
-            self._file = io.FileIO(self.path, "a")
-        size = self._file.seek(0, io.SEEK_END)
-        if size and size + len(text) > self._max_bytes:
-            self._release()
-            self._set_aside()
-            self._file, size = io.FileIO(self.path, "a"), 0
-        written = 0
-        try:
-            while written < len(text):
-                written += self._file.write(text[written:]) or 0
-        except OSError:
-            with contextlib.suppress(OSError):  # half a line would run into the next one
-                self._file.truncate(size)
-            raise
-
-    def _was_moved(self, file: io.FileIO) -> bool:
-        """Return whether `path` no longer names the open file."""
-        try:
-            return not os.path.samestat(os.fstat(file.fileno()), self.path.stat())
-        except FileNotFoundError:
-            return True
-
-    def _set_aside(self) -> None:
-        """Rename each file of the log to the next number; the oldest one is overwritten."""
-        for number in range(KEPT_FILES, 0, -1):
-            with contextlib.suppress(FileNotFoundError):  # there are not that many files yet
-                _numbered(self.path, number - 1).replace(_numbered(self.path, number))
-
-    def _release(self) -> None:
-        file, self._file = self._file, None
-        if file is not None:
-            with contextlib.suppress(OSError):  # a network disk may report here what it has not written
-                file.close()
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: ARG002
+        """Pass the error of `emit` on to `write`, instead of printing it."""
+        raise
 
 
 def _numbered(path: Path, number: int) -> Path:

@@ -45,6 +45,22 @@ def test_next_life_goes_on_in_the_same_file_a_full_one_is_set_aside_and_the_olde
     assert [file.read_text() for file in files] == ["4\n5\n", "6\n7\n", "8\n9\n", "a\nb\n"]
 
 
+def test_any_bytes_reach_the_file_unchanged(tmp_path: Path) -> None:
+    file = RotatedFile(path := tmp_path / "node.log")
+    file.write(text := bytes(range(256)) + "100 %s größe\r\n".encode())
+    assert path.read_bytes() == text
+
+
+def test_a_full_disk_costs_only_the_lines_of_that_time(tmp_path: Path, capsys) -> None:
+    (path := tmp_path / "node.log").symlink_to("/dev/full")
+    file = RotatedFile(path)
+    file.write(b"lost\n")
+    path.unlink()
+    file.write(b"written\n")
+    assert path.read_text() == "(1 lines are missing here: writing to this file failed)\nwritten\n"
+    assert capsys.readouterr().err == ""
+
+
 def test_a_log_that_was_moved_aside_begins_again_under_its_name(tmp_path: Path) -> None:
     file = RotatedFile(path := tmp_path / "node.log")
     file.write(b"before\n")
@@ -57,7 +73,7 @@ def test_a_log_that_was_moved_aside_begins_again_under_its_name(tmp_path: Path) 
 def test_lines_that_cannot_be_written_are_counted_where_they_are_missing(tmp_path: Path) -> None:
     path = tmp_path / "folder" / "node.log"
     file = RotatedFile(path)
-    assert file.write(b"lost\nlost too\n") == 14
+    file.write(b"lost\nlost too\n")
     path.parent.mkdir()
     file.write(b"written\n")
     file.write(b"as usual\n")
