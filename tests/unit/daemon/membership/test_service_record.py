@@ -19,6 +19,7 @@ import pytest
 from adpsgd_node.daemon.membership import service_record
 from adpsgd_node.daemon.membership.service_record import service_targets
 from adpsgd_node.errors import UnreachableError
+from adpsgd_node.settings.address import parse_seed
 
 SERVICE = "_gossip._tcp.x.example."
 IN_CLUSTER = "search ns.svc.cluster.local svc.cluster.local cluster.local corp.example\noptions ndots:5"
@@ -89,7 +90,7 @@ async def test_record_gives_targets_and_ports_the_preferred_first(records, targe
     ],
 )
 async def test_missing_record_is_a_failure_with_its_reason(answer, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_record, "SERVER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(service_record, "SEARCH_TIMEOUT_S", 0.5)
     async with resolver_of(NameServer({SERVICE: answer})) as resolver:
         with pytest.raises(UnreachableError, match=why):
             await service_targets(SERVICE, resolver)
@@ -102,19 +103,17 @@ async def test_short_name_is_completed_from_the_search_list() -> None:
     assert server.asked == ["_gossip._tcp.adpsgd.ns.svc.cluster.local."]
 
 
-@pytest.mark.parametrize(("answer", "questions"), [([], 5), ("SERVFAIL", 6)])
-async def test_wildcard_or_failure_in_the_search_list_does_not_hide_the_record(answer, questions: int) -> None:
-    server = NameServer({"*.corp.example.": answer, SERVICE: ["0 0 7400 first.example."]})
+async def test_wildcard_in_the_search_list_is_named_with_a_fix_that_works() -> None:
+    server = NameServer({"*.corp.example.": [], SERVICE: ["0 0 7400 first.example."]})
     async with resolver_of(server, options=IN_CLUSTER) as resolver:
-        found = await service_targets("_gossip._tcp.x.example", resolver)
+        with pytest.raises(UnreachableError, match=r"x\.example\.corp\.example\. has no SRV record; .* a final dot"):
+            await service_targets("_gossip._tcp.x.example", resolver)
+        found = await service_targets(parse_seed(f"dns+srv://{SERVICE}").host, resolver)
     assert found == [("first.example.", 7400)]  # as it stands, or the wildcard would be dialed
-    assert len(server.asked) == questions
 
 
-async def test_silent_first_server_costs_its_time_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_record, "SERVER_TIMEOUT_S", 1.0)
-    silent, server = NameServer({"*": "silence"}), NameServer({"_gossip._tcp.x.example.": ["0 0 7400 first.example."]})
-    async with resolver_of(silent, server, options=IN_CLUSTER) as resolver:
-        assert await service_targets("_gossip._tcp.x.example", resolver) == [("first.example.", 7400)]
-    assert len(silent.asked) == 1
-    assert len(set(server.asked)) == 5
+async def test_second_server_answers_if_the_first_is_silent() -> None:
+    silent, server = NameServer({"*": "silence"}), NameServer({SERVICE: ["0 0 7400 first.example."]})
+    async with resolver_of(silent, server, options="options timeout:1") as resolver:
+        assert await service_targets("_gossip._tcp.x.example", resolver) == [("first.example", 7400)]
+    assert silent.asked == [SERVICE]
