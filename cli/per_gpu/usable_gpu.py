@@ -14,7 +14,7 @@ Enumeration"). Here each instance gets its own process, so all are used.
 
 from __future__ import annotations
 
-import ctypes
+import contextlib
 import os
 import subprocess
 import sys
@@ -33,11 +33,6 @@ VARIABLE = "CUDA_VISIBLE_DEVICES"
 _Place = tuple[int, str]
 """The number of a GPU, and the UUID of one of its MIG instances; an empty UUID means the whole GPU."""
 
-LIBRARY = "libnvidia-ml.so.1"
-
-_NO_PERMISSION = 4
-_UUID_BYTES = 96
-
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
@@ -53,49 +48,42 @@ class Gpu:
     """Why the driver cannot use it; empty if it can."""
 
 
-def list_gpus(library: str = LIBRARY) -> list[Gpu]:
+def list_gpus() -> list[Gpu]:
     """Return the GPUs in the order of their PCI addresses, without those of other jobs; empty without a driver."""
+    import pynvml  # takes 10 ms, and few nodes need it
+
     try:
-        nvml = ctypes.CDLL(library)
-    except OSError:  # not an NVIDIA machine, or a container without the driver's tools
+        pynvml.nvmlInit()
+        count = pynvml.nvmlDeviceGetCount()
+    except pynvml.NVMLError:  # not an NVIDIA machine, or a container without the driver's tools
         return []
-    count = ctypes.c_uint()
-    if nvml.nvmlInit_v2() or nvml.nvmlDeviceGetCount_v2(ctypes.byref(count)):
-        return []
-    nvml.nvmlErrorString.restype = ctypes.c_char_p
     gpus = []
-    for number in range(count.value):
-        device = ctypes.c_void_p()
-        code = nvml.nvmlDeviceGetHandleByIndex_v2(ctypes.c_uint(number), ctypes.byref(device))
-        if code == 0:
-            gpus.append(_describe(nvml, device))
-        elif code != _NO_PERMISSION:  # no permission: the GPU belongs to another job
-            gpus.append(Gpu("", fault=nvml.nvmlErrorString(code).decode(errors="replace")))
-    nvml.nvmlShutdown()
+    for number in range(count):
+        try:
+            gpus.append(_describe(pynvml.nvmlDeviceGetHandleByIndex(number)))
+        except pynvml.NVMLError as error:
+            if error.value != pynvml.NVML_ERROR_NO_PERMISSION:  # no permission: the GPU belongs to another job
+                gpus.append(Gpu("", fault=str(error)))
+    pynvml.nvmlShutdown()
     return gpus
 
 
-def _describe(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> Gpu:
-    """Return a GPU's UUID, and its MIG instances if it is in MIG mode."""
-    uuid = _uuid(nvml, device)
-    mode, later, most = ctypes.c_uint(), ctypes.c_uint(), ctypes.c_uint()
-    if not hasattr(nvml, "nvmlDeviceGetMigMode"):  # a driver from before MIG
+def _describe(device: object) -> Gpu:
+    """Return a GPU's UUID, and its MIG instances if it is in MIG mode. Raises `pynvml.NVMLError`."""
+    import pynvml
+
+    uuid = pynvml.nvmlDeviceGetUUID(device)
+    try:
+        mode, _ = pynvml.nvmlDeviceGetMigMode(device)
+    except pynvml.NVMLError:  # a GPU or a driver without MIG
         return Gpu(uuid)
-    if nvml.nvmlDeviceGetMigMode(device, ctypes.byref(mode), ctypes.byref(later)) or not mode.value:
+    if mode != pynvml.NVML_DEVICE_MIG_ENABLE:
         return Gpu(uuid)
-    nvml.nvmlDeviceGetMaxMigDeviceCount(device, ctypes.byref(most))
     instances = []
-    for number in range(most.value):
-        instance = ctypes.c_void_p()
-        if nvml.nvmlDeviceGetMigDeviceHandleByIndex(device, ctypes.c_uint(number), ctypes.byref(instance)) == 0:
-            instances.append(_uuid(nvml, instance))
+    for slot in range(pynvml.nvmlDeviceGetMaxMigDeviceCount(device)):
+        with contextlib.suppress(pynvml.NVMLError):  # an empty slot, or an instance of another job
+            instances.append(pynvml.nvmlDeviceGetUUID(pynvml.nvmlDeviceGetMigDeviceHandleByIndex(device, slot)))
     return Gpu(uuid, split=True, instances=tuple(instances))
-
-
-def _uuid(nvml: ctypes.CDLL, device: ctypes.c_void_p) -> str:
-    text = ctypes.create_string_buffer(_UUID_BYTES)
-    nvml.nvmlDeviceGetUUID(device, text, ctypes.c_uint(_UUID_BYTES))
-    return text.value.decode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)

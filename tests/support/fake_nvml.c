@@ -15,7 +15,7 @@ enum { SUCCESS = 0, NO_PERMISSION = 4, NOT_FOUND = 6, GPU_IS_LOST = 15, MOST = 1
 static char uuids[MOST][LENGTH], instances[MOST][SLOTS][LENGTH];
 static int split[MOST], here;
 
-int nvmlInit_v2(void) {
+int nvmlInitWithFlags(unsigned flags) {
     const char *described = getenv("FAKE_GPUS");
     if (!described) return 9; /* the driver is not loaded */
     char *text = strdup(described), *outer, *inner;

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping
 from pathlib import Path
 
+import pynvml
 import pytest
 
 from adpsgd_cli.per_gpu import usable_gpu
@@ -135,8 +137,18 @@ def test_a_gpu_that_is_here_and_cannot_be_used_is_named_with_the_way_out() -> No
 
 
 def test_the_driver_shows_gpus_and_their_instances_without_those_of_other_jobs(monkeypatch, tmp_path: Path) -> None:
-    library = str(build_nvml(tmp_path))
+    monkeypatch.setattr(pynvml, "nvmlLib", ctypes.CDLL(str(build_nvml(tmp_path))))
+    monkeypatch.setattr(pynvml, "_nvmlGetFunctionPointer_cache", {})
     monkeypatch.delenv("FAKE_GPUS", raising=False)
-    assert list_gpus(library) == list_gpus(str(tmp_path / "none.so")) == []
+    assert list_gpus() == []
     monkeypatch.setenv("FAKE_GPUS", "taken GPU-a GPU-b/MIG-1/MIG-2 GPU-c/ lost")
-    assert list_gpus(library) == [*SPLIT, Gpu("", fault="GPU is lost")]
+    assert list_gpus() == [*SPLIT, Gpu("", fault="GPU is lost")]
+
+
+def test_a_machine_without_the_drivers_library_has_no_gpus(monkeypatch) -> None:
+    def missing(name: str) -> None:
+        raise OSError(f"{name}: cannot open shared object file")
+
+    monkeypatch.setattr(pynvml, "nvmlLib", None)
+    monkeypatch.setattr(pynvml, "CDLL", missing)
+    assert list_gpus() == []
