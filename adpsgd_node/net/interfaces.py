@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import fcntl
 import ipaddress
@@ -12,10 +11,14 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-PROC_NET = Path("/proc/net")
+import psutil
 
-_GET_FLAGS, _GET_ADDRESS = 0x8913, 0x8915
-"""SIOCGIFFLAGS and SIOCGIFADDR of netdevice(7)."""
+PROC_NET = Path("/proc/net")
+"""psutil shows neither the routes nor which IPv6 addresses expire. Without them, a token could name an address that no
+other machine reaches, or one that is gone the next day."""
+
+_GET_FLAGS = 0x8913
+"""SIOCGIFFLAGS of netdevice(7)."""
 _UP = 0x1
 _TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20
 """Flags of an IPv6 address (IFA_F_* in linux/if_addr.h)."""
@@ -76,12 +79,21 @@ def _rank(interface: str, host: str, default: list[str]) -> Rank:
 def _ipv4_addresses() -> list[tuple[str, str]]:
     """Return each interface that is up with its first IPv4 address, if it has one."""
     found = []
-    for _, name in socket.if_nameindex():
-        request = struct.pack("256s", name.encode(errors="surrogateescape")[:15])
-        with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-            if struct.unpack_from("H", fcntl.ioctl(asking, _GET_FLAGS, request), 16)[0] & _UP:
-                found.append((name, socket.inet_ntoa(fcntl.ioctl(asking, _GET_ADDRESS, request)[20:24])))
+    for name, addresses in psutil.net_if_addrs().items():
+        hosts = [address.address for address in addresses if address.family == socket.AF_INET]
+        if hosts and _is_up(name):
+            found.append((name, hosts[0]))
     return found
+
+
+def _is_up(interface: str) -> bool:
+    """Return whether an interface is up. `psutil.net_if_stats` also asks for its speed, and so fails in sandboxes."""
+    request = struct.pack("256s", interface.encode(errors="surrogateescape")[:15])
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+            return bool(struct.unpack_from("H", fcntl.ioctl(asking, _GET_FLAGS, request), 16)[0] & _UP)
+    except OSError:  # the interface has been removed
+        return False
 
 
 def _ipv6_addresses() -> list[tuple[str, str]]:

@@ -4,7 +4,7 @@ Nodes run on kernels, file systems and builds of Python that lack one feature or
 handle the differences, so that their callers need not:
 
 - `linux` makes the system calls that some builds of Python lack, and creates files in memory.
-- `process_handle` watches and signals a process, with or without a pidfd.
+- `process_handle` watches and signals a process.
 - `file_sync` makes writes durable where the file system supports it.
 - `processor` counts the processors that this process may really use.
 - `patches` lists each function that adpsgd-node replaces in a script's process.

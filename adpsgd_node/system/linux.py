@@ -29,9 +29,7 @@ F_SEAL_GROW = 0x0004
 # linux/tcp.h
 TCP_NOTSENT_LOWAT = 25
 
-# asm/unistd.h. The calls that came with Linux 5.1 or later have the same number on all machines that torch runs on.
-_PIDFD_SEND_SIGNAL = 424
-_PIDFD_OPEN = 434
+# asm/unistd.h
 _MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "ppc64le": 360, "s390x": 350}
 """By machine. Needed only with a glibc before 2.27, which has no function for this call."""
 
@@ -45,16 +43,6 @@ def memfd_create(name: str, flags: int) -> int:
     if number is None:
         raise OSError(errno.ENOSYS, "the C library has no memfd_create: use a system with glibc 2.27 or newer")
     return _syscall(number, os.fsencode(name), flags)
-
-
-def pidfd_open(pid: int) -> int:
-    """Return a descriptor that becomes readable when a process ends; see pidfd_open(2). Raises `OSError`."""
-    return _syscall(_PIDFD_OPEN, pid, 0)
-
-
-def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Send a signal to the process of a descriptor from `pidfd_open`; see pidfd_send_signal(2). Raises `OSError`."""
-    _syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def _libc() -> ctypes.CDLL:

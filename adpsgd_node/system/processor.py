@@ -1,4 +1,7 @@
-"""Count the processors that this process may use, which are often fewer than the machine has."""
+"""Count the processors that this process may use, which are often fewer than the machine has.
+
+psutil knows no quotas of cgroups. With its count, a script in a container would start more threads than may run.
+"""
 
 from __future__ import annotations
 

@@ -33,6 +33,9 @@ OTHER_VERSION = (
 MEANWHILE_MS = 200
 """Interval in milliseconds at which `receive` calls `meanwhile` while it waits."""
 
+_WATCH_INTERVAL_S = 0.5
+"""How often the daemon's process is checked. Each check interrupts the script, and the socket usually tells first."""
+
 _RECEIVE_BYTES = 1 << 16
 
 F = TypeVar("F", bound=TrainerFrame)
@@ -103,7 +106,7 @@ class DaemonLink:
     def watch(self, daemon_pid: int) -> None:
         """Watch the daemon's process, so that the daemon counts as lost once that process ends."""
         try:
-            self._daemon = ProcessHandle(daemon_pid)
+            self._daemon = ProcessHandle(daemon_pid, _WATCH_INTERVAL_S)
         except OSError:
             raise self._lost_error() from None
         self._events.register(self._daemon, select.POLLIN)

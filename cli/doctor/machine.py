@@ -13,6 +13,8 @@ import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+import psutil
+
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
@@ -131,13 +133,12 @@ def check_disk(config: NodeConfig, tensors: Sequence[TensorSpec]) -> CheckResult
 
 def free_memory() -> int:
     """Return the bytes that this process may still allocate, by the machine's memory and by its cgroup limits."""
-    available = (int(line.split()[1]) << 10 for line in _lines(PROC / "meminfo") if line.startswith("MemAvailable:"))
-    unused = os.sysconf("SC_AVPHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")  # less than is available, as it omits caches
-    return max(0, min([next(available, unused), *_free_in_groups()]))
+    # psutil knows only the machine's memory, which a container may not use up.
+    return max(0, min([int(psutil.virtual_memory().available), *_free_in_groups()]))
 
 
 def _lines(file: Path) -> list[str]:
-    """Return the lines of a file of /proc; none if a sandbox has no /proc, or the kernel has no such file."""
+    """Return the lines of a file of /proc; none if the kernel has no such file."""
     try:
         return file.read_text().splitlines()
     except OSError:

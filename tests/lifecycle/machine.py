@@ -34,7 +34,7 @@ from adpsgd_node.daemon.lifecycle import script_runner
 from adpsgd_node.ids import Address
 from adpsgd_node.resume import script_memory
 from adpsgd_node.resume.files import file_watch
-from adpsgd_node.system import linux
+from adpsgd_node.system import process_handle
 from lifecycle.clock import DescriptorClockLoop
 from lifecycle.strand import StrandPoll, strand_here
 from support.memory_net.fault import LinkFault
@@ -93,7 +93,7 @@ class Machine:
             patch.object(tempfile, "tempdir", str(self._temporary)),
             patch.object(os, "_exit", _exit),
             patch.object(os, "fsync", self._fsync),
-            patch.object(linux, "pidfd_open", _pidfd_open),
+            patch.object(process_handle, "_start_watching", _start_watching),
             patch.object(importlib.metadata, "distribution", cache(_distribution)),  # it reads a file each time
             patch.object(config_module, "get_type_hints", cache(config_module.get_type_hints)),
             patch.object(time, "sleep", _sleeping(time.sleep)),
@@ -244,7 +244,7 @@ def _exit(code: int) -> None:
     raise ProcessEnd(code)
 
 
-def _pidfd_open(pid: int) -> int:
+def _start_watching(*_: object) -> int:
     """Give the daemon what tells the end of its script; a script is ended with its daemon, and needs no such thing."""
     return os.eventfd(0) if strand_here() else LIFE.get().script_end()
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import platform
 
 from adpsgd_node.ids import Address
 from adpsgd_node.net.interfaces import interface_addresses
 from adpsgd_node.settings.address import split_address
-
-KERNEL_RELEASE = Path("/proc/sys/kernel/osrelease")
 
 
 def wsl_advice(advertised: Address) -> str:
@@ -27,9 +25,6 @@ def wsl_advice(advertised: Address) -> str:
 
 def _is_wsl2() -> bool:
     """Return whether the kernel is that of WSL 2, such as 5.15.167.4-microsoft-standard-WSL2."""
-    try:
-        release = KERNEL_RELEASE.read_text().lower()
-    except OSError:
-        return False
+    release = platform.release().lower()
     # WSL 1, which shares the network of Windows, has neither word.
     return "microsoft-standard" in release or "wsl2" in release

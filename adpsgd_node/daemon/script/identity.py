@@ -18,6 +18,8 @@ import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
+import psutil
+
 from adpsgd_node.system.source_files import is_command, is_installed
 
 LAUNCHERS = {"torchrun": "torch.distributed.run", "accelerate": "accelerate.commands.accelerate_cli"}
@@ -146,8 +148,8 @@ def _without_launcher(arguments: Sequence[str]) -> Sequence[str]:
 def arguments_of(pid: int) -> list[str]:
     """Return the script and arguments of a running python process; empty when it runs no file, as in a notebook."""
     try:
-        words = [os.fsdecode(word) for word in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[1:-1]]
-    except OSError:
+        words: list[str] = psutil.Process(pid).cmdline()[1:]
+    except (psutil.Error, OSError):  # the process has ended
         return []
     while words and words[0].startswith("-") and words[0] != "-m":
         if words.pop(0) in WITH_VALUE and words:

@@ -12,17 +12,18 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from adpsgd_node.model_buffer.header import STACK_SIGNAL
+import psutil
 
-_LOCAL_RANK = b"LOCAL_RANK="
+from adpsgd_node.model_buffer.header import STACK_SIGNAL
 
 
 def descendants(ancestor: int) -> dict[int, int]:
     """Return the id of each process below `ancestor`, with that of its parent. Parents come before their children."""
     children = defaultdict(list)
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError, IndexError):  # the process has ended
-            children[int(stat.read_bytes().rpartition(b")")[2].split()[1])].append(int(stat.parent.name))
+    # `Process.children` would not do: it fails if any process of the machine is unreadable, as with `hidepid=1`.
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error, OSError):  # the process has ended, or runs as another user
+            children[psutil.Process(pid).ppid()].append(pid)
     found: dict[int, int] = {}
     waiting = [ancestor]
     while waiting:
@@ -41,16 +42,13 @@ def training_processes(script: int, *, launched: bool) -> set[int]:
     parents = descendants(script)
     found = {pid for pid, parent in parents.items() if parent == script} if launched else {script}
     # A script may also start the other ranks itself, as Lightning does. A worker has the rank of its parent.
-    return found | {pid for pid, parent in parents.items() if _local_rank(pid) not in (b"0", _local_rank(parent))}
+    return found | {pid for pid, parent in parents.items() if _local_rank(pid) not in ("0", _local_rank(parent))}
 
 
 def handles_signal(pid: int, number: int) -> bool:
     """Return whether a process has a handler for a signal, or ignores it; False if there is no such process."""
-    try:
-        lines = Path(f"/proc/{pid}/status").read_bytes().splitlines()
-    except OSError:
-        return False
-    masks = (int(line.split()[1], 16) for line in lines if line.startswith((b"SigCgt:", b"SigIgn:")))
+    status = _status(pid)
+    masks = (int(status.get(name, "0"), 16) for name in ("SigCgt", "SigIgn"))
     return any(mask >> (number - 1) & 1 for mask in masks)  # one bit for each signal
 
 
@@ -65,13 +63,12 @@ def signal_if_handled(pid: int, number: int) -> bool:
     return True
 
 
-def _local_rank(pid: int) -> bytes:
+def _local_rank(pid: int) -> str:
     """Return the LOCAL_RANK with which a process was started; 0 if it had none."""
-    with contextlib.suppress(OSError):  # the process has ended, or runs as another user
-        for variable in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"):
-            if variable.startswith(_LOCAL_RANK):
-                return variable.removeprefix(_LOCAL_RANK)
-    return b"0"
+    try:
+        return str(psutil.Process(pid).environ().get("LOCAL_RANK", "0"))
+    except (psutil.Error, OSError):  # the process has ended, or runs as another user
+        return "0"
 
 
 def explain_hang(pid: int, send_signal: Callable[[int], None] | None = None) -> str:
@@ -102,7 +99,10 @@ def explain_hang(pid: int, send_signal: Callable[[int], None] | None = None) -> 
 
 
 def _status(pid: int) -> dict[str, str]:
-    """Read /proc/PID/status; empty when the process is gone."""
+    """Read /proc/PID/status; empty when the process is gone.
+
+    psutil does not show which signals a process handles, and a signal without a handler would kill the script.
+    """
     with contextlib.suppress(OSError):  # the process has ended
         lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
         return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}

@@ -179,7 +179,7 @@ class Shim:
 
 
 def children(parent: int) -> list[int]:
-    """Return the process ids of a process's children."""
+    """Return the process ids of a process's children. Importing psutil would delay each start of the script."""
     found = []
     for entry in os.listdir("/proc"):
         if entry.isdigit():

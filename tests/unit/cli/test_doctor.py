@@ -155,7 +155,7 @@ def test_memory_counts_checkpoints(monkeypatch, free_gb: float, outcome: Severit
     assert "537 MB more with a GPU, or 8 GB with AdamW on the CPU" in found.fact
 
 
-def test_memory_is_checked_without_proc(monkeypatch, tmp_path) -> None:
+def test_memory_is_checked_without_cgroups(monkeypatch, tmp_path) -> None:
     monkeypatch.setattr(machine, "PROC", tmp_path)
     assert 0 < machine.free_memory() <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 

@@ -1,4 +1,4 @@
-"""A process is watched and signalled in the same way with and without pidfd."""
+"""A process is watched and signalled, whether or not its parent has reaped it."""
 
 from __future__ import annotations
 
@@ -6,31 +6,17 @@ import errno
 import os
 import signal
 import subprocess
+import sys
 import threading
 
+import psutil
 import pytest
 
-from adpsgd_node.system import linux, process_handle
+from adpsgd_node.system import process_handle
 from adpsgd_node.system.process_handle import ProcessHandle
 from support.readable import readable
 
 PATIENCE_S = 30
-
-
-def refuse(monkeypatch, call, code):
-    def refused(*_):
-        raise OSError(code, os.strerror(code))
-
-    monkeypatch.setattr(linux, call, refused)
-
-
-@pytest.fixture(params=["pidfd", "old kernel", "seccomp", "seccomp for signals"])
-def kernel(request, monkeypatch):
-    if request.param != "pidfd":
-        code = errno.ENOSYS if request.param == "old kernel" else errno.EPERM
-        refuse(monkeypatch, "pidfd_send_signal", code)
-        if request.param != "seccomp for signals":
-            refuse(monkeypatch, "pidfd_open", code)
 
 
 @pytest.fixture
@@ -40,7 +26,6 @@ def child():
         process.kill()
 
 
-@pytest.mark.usefixtures("kernel")
 def test_signal_arrives_and_end_is_noticed_before_the_process_is_reaped(child) -> None:
     handle = ProcessHandle(child.pid)
     assert not readable(handle, 2 * process_handle.POLL_INTERVAL_S)
@@ -58,32 +43,39 @@ def test_signal_arrives_and_end_is_noticed_before_the_process_is_reaped(child) -
         ProcessHandle(child.pid)
 
 
-def test_without_pidfd_a_later_process_with_the_same_id_gets_no_signal(child, monkeypatch) -> None:
-    refuse(monkeypatch, "pidfd_open", errno.ENOSYS)
-    handle = ProcessHandle(child.pid)
-    fields = process_handle._stat_fields(child.pid)
-    fields[process_handle._START_TIME] += b"0"
-    monkeypatch.setattr(process_handle, "_stat_fields", lambda _: fields)
-    assert readable(handle, PATIENCE_S)
-    handle.send_signal(signal.SIGKILL)
-    child.terminate()
-    assert child.wait() == -signal.SIGTERM
-    handle.close()
+@pytest.mark.parametrize("pid", [0, -1])
+def test_an_id_that_means_a_group_of_processes_is_refused(pid: int) -> None:
+    with pytest.raises(ProcessLookupError):
+        ProcessHandle(pid)
 
 
-def test_without_pidfd_a_process_that_proc_hides_is_watched_too(child, monkeypatch) -> None:
-    refuse(monkeypatch, "pidfd_open", errno.ENOSYS)
-    monkeypatch.setattr(process_handle, "_stat_fields", lambda _: [])
-    handle = ProcessHandle(child.pid)
-    assert not handle.has_ended()
+def test_a_process_has_not_ended_while_a_thread_outlives_its_main_thread() -> None:
+    code = "import ctypes, os, threading; threading.Thread(target=os.read, args=(0, 1)).start(); "
+    code += "print(flush=True); ctypes.CDLL(None).pthread_exit(None)"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        handle = ProcessHandle(process.pid)
+        process.stdout.readline()
+        assert not readable(handle, 4 * process_handle.POLL_INTERVAL_S)
+        process.kill()
+        assert readable(handle, PATIENCE_S)
+        handle.close()
+
+
+@pytest.mark.parametrize("error", [psutil.AccessDenied(), OSError(errno.EMFILE, "Too many open files")])
+def test_a_process_that_cannot_be_inspected_does_not_count_as_ended(error, child, monkeypatch) -> None:
+    def refused(_):
+        raise error
+
+    with monkeypatch.context() as patch:
+        patch.setattr(psutil.Process, "status", refused)
+        handle = ProcessHandle(child.pid)
+        assert not readable(handle, 2 * process_handle.POLL_INTERVAL_S)
     child.kill()
-    child.wait()
     assert readable(handle, PATIENCE_S)
     handle.close()
 
 
-def test_closing_ends_the_thread(child, monkeypatch) -> None:
-    refuse(monkeypatch, "pidfd_open", errno.ENOSYS)
+def test_closing_ends_the_thread(child) -> None:
     before = set(threading.enumerate())
     handle = ProcessHandle(child.pid)
     (thread,) = set(threading.enumerate()) - before

@@ -13,6 +13,7 @@ import pytest
 from adpsgd_node.errors import AdpsgdError, DaemonLostError, SchemaMismatchError, WireError
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.wire.trainer import Agreed, Failed, Go, Ready, Saved, pack
+from support.readable import readable
 
 
 class Ends:
@@ -26,7 +27,7 @@ class Ends:
 
     def kill_daemon(self) -> None:
         self.daemon.kill()
-        os.waitid(os.P_PID, self.daemon.pid, os.WEXITED | os.WNOWAIT)
+        assert readable(self.link._daemon, 30)
 
     def close(self) -> None:
         self.link.close()

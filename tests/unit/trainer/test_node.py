@@ -29,6 +29,7 @@ from adpsgd_node.model_buffer import Command, TrainerState
 from adpsgd_node.wire.trainer import Attach, EndRun, Evaluated, Failed, FinalConsensus, Saved
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Training, exchange, fake_daemons
+from support.readable import readable
 from support.stored_tensors import write_model
 
 
@@ -171,14 +172,15 @@ def test_progress_is_that_of_the_whole_run(start) -> None:
     node.detach()
 
 
-def test_a_daemon_that_dies_ends_training_at_the_next_step(start) -> None:
+def test_a_daemon_that_dies_ends_training_at_the_next_step_after_its_end_is_seen(start) -> None:
     process = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     start(daemon_pid=process.pid)
     run = Training()
-    run.join()
+    node = run.join()
     run.train(2)
     process.kill()
     process.communicate()
+    assert readable(node._connection.link._daemon, 30)
     with pytest.raises(DaemonLostError, match="daemon is gone.*adpsgd-node up"):
         run.train()
     run.train()  # the hooks are gone

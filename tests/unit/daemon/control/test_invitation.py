@@ -119,9 +119,8 @@ def test_many_interfaces_and_many_members_leave_room_for_each_other(monkeypatch)
         ("6.8.0-45-generic", "172.29.112.154:7400", False),
     ],
 )
-def test_under_wsl_2_the_other_machine_should_invite(tmp_path, monkeypatch, release, advertised, advised) -> None:
-    (tmp_path / "osrelease").write_text(release)
-    monkeypatch.setattr(wsl, "KERNEL_RELEASE", tmp_path / "osrelease")
+def test_under_wsl_2_the_other_machine_should_invite(monkeypatch, release, advertised, advised) -> None:
+    monkeypatch.setattr(wsl.platform, "release", lambda: release)
     monkeypatch.setattr(wsl, "interface_addresses", lambda: [InterfaceAddress("eth0", "172.29.112.154", Rank.OTHER)])
     advice = wsl.wsl_advice(advertised)
     assert ("--invite on the other machine" in advice, "connectaddress=172.29.112.154" in advice) == (advised, advised)
