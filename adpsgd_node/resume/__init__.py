@@ -5,5 +5,6 @@
 - `variables` reads and sets the data of a plain loop, and `plain_json` converts it. `model_copy` recognizes
   weights in that data.
 - `snapshot` is the stored file, and `best_files` finds the files that belong to a best score.
+- `other_scripts` reads the snapshots of nodes that share the script's folder.
 - `files` watches the script's files, and undoes what a replay does to them.
 """

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import filecmp
 import os
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from adpsgd_node.resume.files import journal
-from adpsgd_node.resume.files.kept_files import is_cut_off, is_model
+from adpsgd_node.resume.files.model_files import is_cut_off, is_model, series_of
 from adpsgd_node.resume.snapshot import Snapshot, Value
 from adpsgd_node.source.loop_data import Role
 
@@ -42,8 +41,8 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
     for name in after:
         kept = [path for path in old.best_files.get(name, []) if path not in changed]
         if name not in improved and kept:
-            series = set(map(_series_of, changed[-MAX_STAMPS:]))
-            of_score = [path for path in kept if _series_of(path) not in series]
+            series = set(map(series_of, changed[-MAX_STAMPS:]))
+            of_score = [path for path in kept if series_of(path) not in series]
             has_copy = any(value.is_model or (value.lost and value.is_of_best) for value in new.values)
             kept = of_score if of_score or has_copy else kept
         new.best_files[name] = ([one for one in models if is_model(one)] or models) if name in improved else []
@@ -51,10 +50,6 @@ def note_files(new: Snapshot, old: Snapshot, changed: list[str]) -> None:
     fresh = {path: _stamp(path) for path in changed[-MAX_STAMPS:]}
     stamps = {path: stamp for path, stamp in old.stamps.items() if path not in fresh} | fresh
     new.stamps = {path: stamps.get(path, []) for path in (*paths_of(new), *list(stamps)[-MAX_STAMPS:])}
-
-
-def _series_of(path: str) -> str:
-    return re.sub(r"\d+", "0", path)
 
 
 def note_logs(new: Snapshot, old: Snapshot, logs: Iterable[str]) -> None:
@@ -135,6 +130,11 @@ def changed_since(snapshot: Snapshot, written: list[str], at_start: Mapping[str,
     """
     changed = (path for path, stamp in snapshot.stamps.items() if at_start.get(path, _stamp(path)) != stamp)
     return [*changed, *written[snapshot.files :]]
+
+
+def is_unchanged(snapshot: Snapshot, path: str) -> bool:
+    """Return whether a file exists, and is as it was at a snapshot."""
+    return bool(stamp := _stamp(path)) and snapshot.stamps.get(path) == stamp
 
 
 def renew_stamps(snapshot: Snapshot, *, except_for: Collection[str]) -> None:

@@ -26,12 +26,13 @@ import safetensors.torch
 import torch
 
 from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.resume import best_files
+from adpsgd_node.resume import best_files, other_scripts
 from adpsgd_node.resume.files.aside_file import Change
 from adpsgd_node.resume.files.earlier_folders import EarlierFolders
 from adpsgd_node.resume.files.file_watch import WATCHED, files_at_join, patch
 from adpsgd_node.resume.files.journal import BESIDE, KEPT_FOLDER
-from adpsgd_node.resume.files.kept_files import KeptFiles, is_model
+from adpsgd_node.resume.files.kept_files import KeptFiles
+from adpsgd_node.resume.files.model_files import is_model, series_of
 from adpsgd_node.resume.snapshot import (
     MAX_DATA_BYTES,
     SNAPSHOT_FILE,
@@ -94,11 +95,15 @@ class MemoryHost:
 
     folder: Path | None
     """The node's `SCRIPT_FOLDER`; None if nothing is stored."""
+    other_folders: tuple[Path, ...]
+    """The same for each other node of the run on this volume."""
     model: torch.nn.Module
     header: Header
     edits: int
     leads: bool
     """Whether this is rank 0. All ranks get the data of rank 0 back, as from a checkpoint of the script's own."""
+    has_ranks: bool
+    """Whether the script has further processes."""
     saved_epochs: int
     """The completed epochs of the checkpoint that the script has loaded; 0 if not known."""
     is_later_stage: bool
@@ -148,7 +153,7 @@ class ScriptMemory:
         self._warned: set[str] = set()
         self._undo = contextlib.ExitStack()
         self._files = self._watch_files(host.folder) if host.folder else None
-        stored = self._read(host.folder) if host.folder else None
+        stored = self._read(self._files) if self._files else None
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
@@ -170,17 +175,20 @@ class ScriptMemory:
         if WATCHED.files is None:
             self._undo.callback(setattr, WATCHED, "files", None)
         files = files_at_join(folder, leads=self._host.leads)
+        files.share(self._host.other_folders)
         files.before_access, files.on_change = self._before_file_access, self._on_change
         atexit.register(self._at_exit)
         return files
 
-    def _read(self, folder: Path) -> Snapshot | None:
+    def _read(self, files: KeptFiles) -> Snapshot | None:
+        path = files.folder / SNAPSHOT_FILE
         try:
-            snapshot = read_snapshot(folder)
+            if snapshot := read_snapshot(files.folder):
+                files.snapshot_ns = path.stat().st_mtime_ns
         except (OSError, ValueError) as error:
             self._warn(
-                f"cannot read {folder / SNAPSHOT_FILE}: {error}. The script's best score and history begin again, so "
-                "copy its best model before the script overwrites it"
+                f"cannot read {path}: {error}. The script's best score and history begin again. The node keeps a copy "
+                "of each earlier model that the script replaces"
             )
             return None
         return None if snapshot and snapshot.writer == _process() and self._host.is_later_stage else snapshot
@@ -234,6 +242,9 @@ class ScriptMemory:
             best_files.note_files(new, last, changed)
             best_files.note_logs(new, last, files.logs.copy())
             self._hidden_scores.note(new, changed)
+            files.has_scores = bool(new.best_files)
+            files.routine |= other_scripts.routine_series(new)
+            files.routine -= set(map(series_of, best_files.paths_of(new)))
             new.texts = variables.texts_in(list(new.stamps)) if variables else {}
             try:
                 write_snapshot(files.folder, new)
@@ -337,6 +348,7 @@ class ScriptMemory:
 
     def _restore_if_due(self, files: KeptFiles, point: Point, *, trains: bool, skips: bool) -> None:
         self._fill_new_folders()
+        self._note_run(files)
         recent = self._note_replayed_files(files)
         if skips and point.epoch != self._last.epoch:
             files.lacks_entry = None  # other nodes have trained on, so the model was not that of the snapshot's epoch
@@ -353,9 +365,12 @@ class ScriptMemory:
             files.put_back()
         else:
             files.put_models_back(recent)
-        files.allows_removal = self._phase is not Phase.REPEATING and 0 <= self._last.epoch < point.epoch
         files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
+
+    def _note_run(self, files: KeptFiles) -> None:
+        """Note whether the run was trained before the script's first step. Call it before a catching up ends."""
+        files.is_behind |= self._phase is not Phase.TRAINING and self._host.point().progress > 0
 
     def _fill_new_folders(self) -> None:
         """Copy the earlier files to a folder that is named after this start, before the script's loop uses it."""
@@ -572,6 +587,8 @@ class ScriptMemory:
     def _end_catching_up(self, files: KeptFiles) -> None:
         """Put the files back, and stop protecting them: the script has caught up."""
         may_be_results = self._variables is None or self._has_finished
+        was_catching_up = self.is_catching_up
+        self._note_run(files)
         files.release(keep=files.created if may_be_results else self._replayed_best.paths)
         self._phase = Phase.TRAINING
         if self._folders is not None and not self._of_trainer:
@@ -581,10 +598,47 @@ class ScriptMemory:
         variables = None if self._has_finished else self._variables
         if variables is not None:
             self._forget_replayed_best(variables)
+        if was_catching_up and self._take_scores_of_files(files, variables):
+            unsure = None
         # If the script has skipped the epoch of that file, it has measured the missing score again.
         if unsure and variables and best_files.scores_of(variables.capture()) == best_files.scores_of(unsure.values):
             self.warn_of_best(unsure, "the file of that model has changed since the score was stored")
         self._report_problems()
+
+    def _take_scores_of_files(self, files: KeptFiles, variables: LoopVariables | None) -> bool:
+        """Give the script the scores with which another node has saved its best model; return whether it has them.
+
+        Any best model whose score the script still lacks gets a copy before the script replaces it.
+        """
+        present: list[Value] = []
+        with self._reading_script():
+            present = variables.capture() if variables else []
+        if not files.snapshot_ns and best_files.scores_of(present):
+            files.of_unknown_scores |= set(filter(is_model, files.earlier))
+        snapshots = other_scripts.snapshots_with_best(self._host.other_folders)
+        for snapshot in snapshots:
+            files.of_unknown_scores.update(best_files.paths_of(snapshot))
+            files.routine |= other_scripts.routine_series(snapshot)
+        written = files.earlier | files.journal.at_start.keys()
+        source = next((snapshot for snapshot in snapshots if other_scripts.describes_files(snapshot, written)), None)
+        # Ranks would read that snapshot at different moments, and an edit may have changed what a score means.
+        is_edited = bool(self._stored.writer) and self._is_edited
+        if source is None or variables is None or self._host.has_ranks or is_edited:
+            return False
+        paths = best_files.paths_of(source)
+        values = [value for value in source.values if value.is_of_best]
+        if best_files.scores_of(present).keys() != best_files.scores_of(values).keys():
+            return False
+        with self._reading_script():
+            if variables.restore(values):  # returns the values that it could not set
+                return False
+            for path in paths:
+                files.adopt(path)
+            stamps = self._last.stamps | {path: source.stamps[path] for path in paths}
+            self._last = replace(self._last, values=variables.capture(), best_files=source.best_files, stamps=stamps)
+            self._host.inform(f"the script has the best score with which another node has saved {paths[0]}")
+            return True
+        return False
 
     def follow_trainer(self, capture: Callable[[], list[Value]]) -> Snapshot | None:
         """Keep the values of a Trainer's callbacks, and return those to restore: after an edit, no best score."""
@@ -658,6 +712,7 @@ class ScriptMemory:
 
     def _at_exit(self) -> None:
         if self._files is not None and self._thread[0] == os.getpid():
+            self._files.is_behind |= self._last_step is _LastStep.NONE  # no step has shown whether the run is trained
             self._files.accept() if self._has_finished and self._is_outside else self._files.release()
             self._report_problems()
 
@@ -699,6 +754,8 @@ class ScriptMemory:
             )
 
     def _report_problems(self) -> None:
+        while self._files is not None and self._files.displaced.notes:
+            self._host.inform(self._files.displaced.notes.pop(0))
         while self._files is not None and self._files.problems:
             problem = self._files.problems.pop(0)
             if problem not in self._warned and len(self._warned) < MAX_WARNINGS:

@@ -706,10 +706,12 @@ class Loop:
 
         return MemoryHost(
             folder=Path(host.script_folder) if host.script_folder else None,
+            other_folders=tuple(map(Path, self.restored.other_script_folders)),
             model=self.training.model,
             header=host.header,
             edits=self.restored.edits,
             leads=not self.rank.index,
+            has_ranks=self.rank.count > 1,
             saved_epochs=self.restored.saved_rounds,
             is_later_stage=passes.earlier_epochs > 0,
             point=point,

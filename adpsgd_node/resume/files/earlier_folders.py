@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from adpsgd_node.resume.files.aside_file import copy_durably
-from adpsgd_node.resume.files.kept_files import KeptFiles, is_cut_off, is_model
+from adpsgd_node.resume.files.kept_files import KeptFiles
+from adpsgd_node.resume.files.model_files import is_cut_off, is_model, series_of
 from adpsgd_node.source.frames import running_frames
 
 MAX_COPIED_BYTES = 1 << 30
@@ -137,7 +137,7 @@ class EarlierFolders:
 
         any_number: whether the numbers in the two names may differ, as those of two epochs do.
         """
-        form = _without_numbers if any_number else str
+        form = series_of if any_number else str
         parts = Path(path).parts
         free = {len(parent.parts) - 1 for parent in Path(path).parents if str(parent) in self._of_start}
         by_text = {form(path.replace(new, old)) for old, new in self._changes if new in path}
@@ -200,10 +200,6 @@ def _difference(old: str, new: str) -> tuple[str, str]:
         while before and after and before[end] == after[end]:
             del before[end], after[end]
     return os.sep.join(before), os.sep.join(after)
-
-
-def _without_numbers(name: str) -> str:
-    return re.sub(r"\d+", "0", name)
 
 
 def _size_of(path: str) -> int:

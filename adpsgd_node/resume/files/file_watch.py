@@ -75,6 +75,8 @@ class FileWatch:
         with contextlib.ExitStack() as call:
             self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
             result = save(*given, **named)
+        if self.files is not None:
+            self._report(self.files.saved)
         if self.saves is not None:
             with self._never_failing():
                 self.saves.saved(content, target)
@@ -128,16 +130,19 @@ class FileWatch:
             self._report(lambda: self._move(call, source, target))
             if self.saves is not None:
                 self.saves.renamed(src, dst)  # first, as `shutil.move` copies the file if this call fails
-            rename(src, dst, **folders)
+            with self._unless_rival_was_first(source):
+                rename(src, dst, **folders)
         if files is not None:
             files.open_files.renamed(source, target)
+            self._report(files.saved)
 
     def remove(self, remove: Callable[..., None], /, path: Any, *, dir_fd: int | None = None) -> None:
         """Replace `os.remove` and `os.unlink`."""
         with contextlib.ExitStack() as call:
             found = self._report(lambda: self._change(call, _named_path(path, dir_fd), Change.UNLINK, writes=False))
             if not (found and self.files and self.files.is_gone_by_restart(found)):
-                remove(path, dir_fd=dir_fd)
+                with self._unless_rival_was_first(found):
+                    remove(path, dir_fd=dir_fd)
 
     def link(self, link: Callable[..., None], /, src: Any, dst: Any, *given: Any, **named: Any) -> None:
         """Replace `os.symlink` and `os.link`, by which a script may mark its best checkpoint."""
@@ -195,6 +200,18 @@ class FileWatch:
         if self.files is not None and not self.files.has_joined:
             self._report(self.files.accept)
 
+    @contextlib.contextmanager
+    def _unless_rival_was_first(self, path: str | None) -> Iterator[None]:
+        """Let the removal or renaming of a model succeed if a script in the same folder has just done the same."""
+        try:
+            yield
+        except FileNotFoundError:
+            if not (path and self.files and self.files.is_taken_by_rival(path)) or os.path.lexists(path):
+                raise
+        else:
+            if path and self.files:
+                self.files.own.discard(path)
+
     def _is_ours(self) -> bool:
         return os.getpid() != self.pid or threading.get_ident() in self._reporting or is_called_by_node()
 
@@ -236,7 +253,7 @@ class FileWatch:
         return os.path.lexists(path) and not (self.files and self.files.has_joined and path in self.files.protected)
 
     def _change(
-        self, call: contextlib.ExitStack, path: str, change: Change, *, writes: bool = True, is_known: bool = True
+        self, call: contextlib.ExitStack, path: str, change: Change, *, writes: bool = True, source: str = ""
     ) -> str:
         """Report a change that lasts until `call` is closed. Return the path; nothing for a folder, device or pipe."""
         if not path or not (os.path.isfile(path) or os.path.islink(path) or not os.path.exists(path)):
@@ -246,7 +263,7 @@ class FileWatch:
         if self.files is not None:
             if change is Change.MODIFY:
                 self.files.before_read(path)
-            call.enter_context(self.files.changing(path, change, writes=writes, is_known=is_known))
+            call.enter_context(self.files.changing(path, change, writes=writes, source=source))
         return path
 
     def _change_folder(self, call: contextlib.ExitStack, path: str) -> None:
@@ -265,9 +282,8 @@ class FileWatch:
                 self._change_folder(call, old)
                 self._change_folder(call, new)
             else:
-                is_known = files is None or files.knows_origin(old)
                 self._change(call, old, Change.MODIFY, writes=False)
-                self._change(call, new, Change.UNLINK, is_known=is_known)
+                self._change(call, new, Change.UNLINK, source=old)
 
 
 WATCHED = FileWatch()

@@ -5,7 +5,7 @@ matches its seal is known to be the replay's, and only such a file is dropped. F
 
 | the present file                                            | stays in place   | goes to `KEPT_FOLDER`    |
 |-------------------------------------------------------------|------------------|--------------------------|
-| was written by another program after the script had ended   | the present file | the earlier one          |
+| was written by another node, or after the script had ended  | the present file | the earlier one          |
 | is a new file or a log to which another program has written | the present file | nothing, as none is lost |
 | is of unknown origin, as after a kill during a write        | the earlier file | the present one          |
 
@@ -63,6 +63,8 @@ class Journal:
         """What each path was, in the order of their first changes."""
         self.at_start: dict[str, list[int]] = {}
         """Size and time that each path had before its first change; an empty list if it did not exist."""
+        self.shared: set[str] = set()
+        """The files that the scripts of the run's other nodes write, too."""
         self.withdrawn = WithdrawnFiles(folder)
         self._lent: dict[str, int] = {}
         """The inodes of the files that the script writes by a descriptor or a map, where no single write is seen."""
@@ -230,8 +232,9 @@ class Journal:
             return
         if not self._is_of_replay(file):
             if file.has_content:
-                # While the script runs, the likeliest other writer is its own native code, with the replay's model.
-                stays = self._open_files is None and file.has_other_writer()
+                # While the script runs, the likeliest other writer of a file that it does not share is its own native
+                # code, with the replay's model.
+                stays = (self._open_files is None or path in self.shared) and file.has_other_writer()
             else:
                 stays = present[0] < file.size or file.has_other_writer() or not file.has_earlier_content()
             if stays:
@@ -272,15 +275,7 @@ class Journal:
 
     def _place_to_keep(self, path: str) -> Path:
         """Return a free name in `KEPT_FOLDER` for a version of a path."""
-        (kept := self.folder.with_name(KEPT_FOLDER)).mkdir(exist_ok=True)
-        while True:  # other ranks take numbers, too
-            numbers = [int(name) for name in os.listdir(kept) if name.isdecimal()]
-            with contextlib.suppress(FileExistsError):
-                (folder := kept / str(1 + max(numbers, default=0))).mkdir()
-                break
-        sync_folder(kept)
-        sync_folder(kept.parent)
-        return folder / os.path.basename(path)
+        return new_kept_folder(self.folder) / os.path.basename(path)
 
     def _give_up(self, file: AsideFile, error: OSError) -> None:
         """Leave a path that cannot be put back, and keep its earlier content without copying it."""
@@ -337,6 +332,19 @@ def put_all_back(folder: Path) -> list[str]:
     journal.undo(journal.paths)
     journal.withdrawn.clear()
     return journal.problems
+
+
+def new_kept_folder(folder: Path) -> Path:
+    """Create a numbered folder in `KEPT_FOLDER`. folder: the node's `SCRIPT_FOLDER`. Raises `OSError`."""
+    (kept := folder.with_name(KEPT_FOLDER)).mkdir(exist_ok=True)
+    while True:  # other ranks take numbers, too
+        numbers = [int(name) for name in os.listdir(kept) if name.isdecimal()]
+        with contextlib.suppress(FileExistsError):
+            (new := kept / str(1 + max(numbers, default=0))).mkdir()
+            break
+    sync_folder(kept)
+    sync_folder(kept.parent)
+    return new
 
 
 def keep_beside(source: str | Path, path: str) -> str:

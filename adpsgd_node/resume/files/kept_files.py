@@ -1,13 +1,17 @@
-"""Decide which changes of a restarted script to its files are to be undone, and record the files that it writes.
+"""Decide what becomes of each file that a script changes, and record the files that it writes.
 
-A restarted script clears its folder again, and goes through the trained epochs with the run's present model. All its
-calls succeed, but these go through the `Journal`:
+A script that catches up clears its folder again, and goes through the trained epochs with the run's present model. All
+its calls succeed, but none destroys a file that the script has not written itself. The records of the run's nodes only
+decide whether such a file comes back, by the `Journal`:
 
 | while the script                    | the journal gets                                                     |
 |-------------------------------------|----------------------------------------------------------------------|
-| has not caught up                   | each change that destroys content of a file of its earlier training |
+| has not caught up                   | each change that destroys content of a file of the run's training    |
 | repeats its own epochs              | also each such change to any other file, and what it creates         |
 | skips epochs, whoever trained them  | also what it appends                                                 |
+
+The earlier content of any other file goes to `DisplacedFiles`. Once the script has caught up, so does a model whose
+score the script cannot know.
 
 `file_watch` reports the calls, and `ScriptMemory` decides when they are undone. No failure here may end the training,
 so each becomes one of `problems`.
@@ -19,9 +23,9 @@ import collections
 import contextlib
 import filecmp
 import os
+import re
 import threading
 import time
-import zipfile
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
@@ -29,25 +33,23 @@ from types import CodeType
 from typing import IO, Any
 
 from adpsgd_node.resume.files.aside_file import Change, PathKind
-from adpsgd_node.resume.files.journal import Journal, keep_beside
+from adpsgd_node.resume.files.displaced_files import DisplacedFiles
+from adpsgd_node.resume.files.journal import KEPT_FOLDER, Journal, keep_beside
+from adpsgd_node.resume.files.model_files import head_of, is_cut_off, is_model, series_of
 from adpsgd_node.resume.files.open_files import OpenFile, OpenFiles, Use, mapped_files
-from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles
+from adpsgd_node.resume.files.own_versions import OwnVersions
+from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles, files_of_training
 from adpsgd_node.source.frames import script_frames
 from adpsgd_node.system.source_files import is_installed
 
 MAX_LOGS = 32
 MAX_TRACED_FOLDERS = 256
-MAX_UNLISTED = 8
-"""Most models, and most other files, that one start copies because they are older than the record."""
 QUIET_S, MAX_QUIET_WAITS = 0.2, 25
 """How long other threads must have written nothing before a replay is undone, and how often that is awaited."""
 
 _CACHES = ("/.cache/", "/__pycache__", "/.triton", "/torchinductor_")
 """Compilers and libraries fill these folders during the first epoch, and native code reads them later."""
-_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".pth.tar")
-_ZIP, _LEGACY = b"PK\x03\x04", b"\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19"
-"""The first bytes of a file of `torch.save`, and the magic number near the start of its format before torch 1.6."""
-_HEAD_BYTES, _MAP_HEAD_BYTES = 256, 1 << 20
+_MAP_HEAD_BYTES = 1 << 20
 
 
 class KeptFiles:
@@ -58,9 +60,20 @@ class KeptFiles:
         self.folder, self.record, self.open_files = folder, WrittenFiles(folder), OpenFiles()
         self.journal = Journal(folder, self.open_files)
         self.problems, self.withdrawn = self.journal.problems, self.journal.withdrawn
+        self.own, self.displaced = OwnVersions(), DisplacedFiles(folder, self.problems)
         self.has_joined = False
         self.earlier = set(self.record.in_training)
         """The files of the training in earlier starts."""
+        self.snapshot_ns = 0
+        """The time of the snapshot that has the script's scores for these files; 0 if there is no sound one."""
+        self.shared = self.journal.shared
+        """The files of the training that the run's other nodes on this volume have recorded."""
+        self.of_unknown_scores: set[str] = set()
+        """The files that may hold the run's best model, although this script does not have that model's score."""
+        self.has_scores = True
+        """False once the script's loop is known to compare no scores, so that a later model supersedes any other."""
+        self.routine: set[str] = set()
+        """The `series_of` the files that scripts save without a better score, so that any later one supersedes them."""
         self.protected = set(self.earlier)
         self.created: set[str] = set()
         """The new files that the script has written since it joined, while others were protected."""
@@ -81,11 +94,15 @@ class KeptFiles:
         """Is called if the script cannot read a file, as that is missing; returns whether the file has been made."""
         self.lacks_entry: Callable[[str], bool] | None = None
         """Returns whether a log lacks the epoch that the script skips, so that the next `put_back` leaves it alone."""
-        self.allows_removal = False
-        """Whether the script is past its own epochs, and may rotate a file away that is still protected."""
         self.earlier_folders = _folders_of(self.earlier)
         """The folders in which the training has written a file in earlier starts, and those above them."""
         self._is_restart = bool(self.earlier) or not self.record.is_complete
+        self.is_behind = self._is_restart
+        """Whether the run was trained before this script's first step, so that any file may stem from that training."""
+        self._is_catching_up = True
+        checkpoints = re.escape(os.path.realpath(folder.parent))
+        self._of_node = re.compile(rf"{checkpoints}/(\d+|{re.escape(folder.name)}|{KEPT_FOLDER})/")
+        """Matches the node's own files. A script that removes their folder must not find new files in it."""
         self._repeats = self._skips = False
         self._results: set[str] = set()
         """What the script has created while it repeated its own epochs, except for logs."""
@@ -93,7 +110,6 @@ class KeptFiles:
         self._drafts: set[str] = set()
         self._maps: dict[str, object] = {}
         """The files that were mapped at the join, until their state changes. Data sets are mapped for writing, too."""
-        self._unlisted = collections.Counter[bool]()
         self._writes = collections.Counter[int]()
         """The number of changes by each thread."""
         self._began_ns = _time_of_files(folder)
@@ -106,12 +122,15 @@ class KeptFiles:
     # What the script does
 
     @contextlib.contextmanager
-    def changing(self, path: str, change: Change, *, writes: bool = True, is_known: bool = True) -> Iterator[None]:
+    def changing(self, path: str, change: Change, *, writes: bool = True, source: str = "") -> Iterator[None]:
         """Enclose a call of the script that changes a file.
 
-        writes: False if the script only removes the name. is_known: see `Journal.changing`.
+        writes: False if the script only removes the name. source: the file that the call renames to this path.
         """
         is_undone = is_draft = False
+        is_known = not source or self.knows_origin(source)
+        if self._is_catching_up and path in self.shared and not self._is_own(path):
+            self.protected.add(path)
         if self.protects:
             self.before_access()
             self._writes[threading.get_ident()] += 1
@@ -121,8 +140,7 @@ class KeptFiles:
             is_new = path not in self.journal.paths and has_no_result
             # A temporary file of native code must not come back once the script has renamed or removed it.
             is_consumed = not (writes or is_draft or self.knows_origin(path))
-            is_rotated = self.allows_removal and change is Change.UNLINK and not (writes or path in self.journal.paths)
-            is_undone = not (is_useless or is_consumed or is_rotated) and self._is_undone(path, change)
+            is_undone = not (is_useless or is_consumed) and self._is_undone(path, change)
             if is_new and writes and self.has_joined:
                 self.created.add(path)
             if is_new and is_undone and change is not Change.APPEND:
@@ -133,11 +151,15 @@ class KeptFiles:
         with self._lock:
             if change is Change.APPEND and self.has_joined:
                 self._note_log(path)
+            self._read_own()
             if is_undone:
                 self._recent.add(path)
-            elif writes:
-                self._keep_unlisted(path, change)
-                self._add(path)
+            else:
+                with contextlib.suppress(OSError):  # there is no such file, or the script's own call will fail, too
+                    self._keep_foreign(path, change, writes=writes)
+                if writes:
+                    self._add(path)
+                    self._note_writer(path, change, source)
             if self.has_joined and len(self.changed) < MAX_FILES:
                 self.changed[path] = None
                 self.on_change(change)
@@ -145,6 +167,21 @@ class KeptFiles:
             if is_undone:
                 stack.enter_context(self.journal.changing(path, change, is_draft=is_draft, is_known=is_known))
             yield
+
+    def _note_writer(self, path: str, change: Change, source: str) -> None:
+        """Note whose content a file gets. What the script renames or appends to stays that of its writer."""
+        is_foreign = bool(source) and self.knows_origin(source) and not self._is_own(source)
+        if is_foreign:
+            self.own.discard(path)
+        elif change is not Change.APPEND or not os.path.lexists(path):
+            self.own.add(path)
+
+    def saved(self) -> None:
+        """Note that a call has written a whole file. A running node may need its own version back at once."""
+        with self._lock:
+            self._read_own()
+        if self.shared:
+            self.put_models_back(self.shared.intersection(self.journal.paths))
 
     @contextlib.contextmanager
     def changing_folder(self, path: str) -> Iterator[None]:
@@ -167,6 +204,7 @@ class KeptFiles:
         """Bring a file back that the replay had created, as the script needs it."""
         if self.withdrawn.bring_back(path):
             self._add(path)
+            self.own.add(path)
             self.problems.append(
                 f"the script reads {path}, which it has written only while it replayed its trained epochs. If the "
                 "file depends on the model, it stems from the model at the restart"
@@ -206,7 +244,7 @@ class KeptFiles:
 
     def knows_origin(self, path: str) -> bool:
         """Return False for a file that has appeared since this start, although the script was not seen to write it."""
-        known = self.journal.at_start, self.record.in_training, self.record.before_training, self._drafts
+        known = self.journal.at_start, self.record.in_training, self.record.before_training, self._drafts, self.shared
         with contextlib.suppress(OSError):
             return any(path in paths for paths in known) or os.lstat(path).st_ctime_ns < self._began_ns
         return True
@@ -215,6 +253,10 @@ class KeptFiles:
         """Return whether a script that has joined had filled this folder before its restart."""
         prefix = path + os.sep
         return self.has_joined and os.path.isdir(path) and any(file.startswith(prefix) for file in self.protected)
+
+    def is_taken_by_rival(self, path: str) -> bool:
+        """Return whether a missing model is one that another node's script may have removed or renamed first."""
+        return self.has_joined and (path in self.shared or self.own.has_saved_model(path))
 
     def is_gone_by_restart(self, path: str) -> bool:
         """Return whether the script may count on a file or a folder that is gone, so that removing it must succeed."""
@@ -228,7 +270,9 @@ class KeptFiles:
         """Note that the script has joined. leads: whether this is rank 0, which puts back what others have left."""
         if not self.record.path.exists():  # the run was reset meanwhile, or the script has cleared this folder
             self.record = WrittenFiles(self.folder)
-            self.accept()
+            self._accept(list(self.journal.paths))
+            self.end_replay()
+            self.is_behind = self._is_restart = False
         if leads:
             self.journal.adopt()
         self.has_joined = True
@@ -236,10 +280,29 @@ class KeptFiles:
             self._add(opened.path)
         self._maps = {path: _state_of_map(path) for path in mapped_files() & self.record.before_training}
 
+    def share(self, others: Iterable[Path]) -> None:
+        """Protect the files that other nodes record, and bring back those that the script has destroyed so far.
+
+        others: the `SCRIPT_FOLDER` of each of the run's other nodes on this volume.
+        """
+        self.shared.update(*map(files_of_training, others))
+        self.open_files.flush()
+        self._read_own()
+        uses = self.open_files.uses()
+        for path, kept in list(self.displaced.of_catching_up):
+            is_as_left = not os.path.lexists(path) or self.own.is_unchanged(path)
+            can_come_back = path in self.shared and is_as_left and uses.get(path, Use.LOG) is Use.LOG
+            logs = [opened for opened in self.open_files.named() if opened.path == path]
+            if can_come_back and self.displaced.give_back(path, kept):
+                self.own.discard(path)
+                for log in logs:
+                    log.reopen()
+
     def adopt(self, path: str) -> None:
         """Count a copy that the node has made as a file of the script's earlier training."""
         self.withdrawn.drop(path)
         self._add(path)
+        self.own.add(path)
         if self.protects:
             self.protected.add(path)
             self.earlier.add(path)
@@ -247,6 +310,8 @@ class KeptFiles:
     def flush(self) -> None:
         """Flush the files that the script has open for writing, and record the mapped ones that it has changed."""
         self.open_files.flush()
+        with self._lock:
+            self._read_own()
         for opened in self.open_files.named():
             self._note_log(opened.path)
         for path in [path for path, state in self._maps.items() if _state_of_map(path) != state]:
@@ -280,7 +345,8 @@ class KeptFiles:
             self._await_writers()
         self._skips = False
         if self.lacks_entry is not None:
-            self._accept(list(filter(self.lacks_entry, list(self.journal.paths))))
+            of_others = self.shared - self.earlier
+            self._accept(list(filter(self.lacks_entry, self.journal.paths.keys() - of_others)))
             self.lacks_entry = None
         paths = self.journal.paths.copy()
         self._undo([path for path in paths if paths[path] is not PathKind.FOLDER and path not in self._results])
@@ -309,6 +375,7 @@ class KeptFiles:
         """Like `end_replay`, and let the script change all files from here on."""
         self.end_replay(keep=keep)
         self._is_restart = False
+        self._end_guard()
         self.open_files.stop_reporting()
 
     def accept(self) -> None:
@@ -318,6 +385,7 @@ class KeptFiles:
 
     def keep_both(self) -> None:
         """Leave the results of a script that has ended without joining, with the earlier files beside them."""
+        self.is_behind = True  # only the join would have shown whether the run is trained
         self.open_files.flush()
         for file in filter(None, map(self.journal.find, list(self.journal.paths))):
             with contextlib.suppress(OSError):  # the script has removed the file, which is then put back
@@ -339,7 +407,8 @@ class KeptFiles:
 
     def _is_placeholder(self, path: str) -> bool:
         """Return whether a replay changes a model that only the code before the loop has saved."""
-        is_from_before_loop = path in self.record.before_training and path not in self.earlier
+        is_of_training = path in self.earlier or path in self.shared
+        is_from_before_loop = path in self.record.before_training and not is_of_training
         return self._repeats and self.has_joined and is_from_before_loop and is_model(path)
 
     def _is_draft(self, path: str) -> bool:
@@ -357,6 +426,7 @@ class KeptFiles:
         self._results.difference_update(paths)
         for path in filter(os.path.isfile, paths):
             self._add(path)
+            self.own.add(path)
 
     def _await_writers(self) -> None:
         """Wait until the replay's last entries reach their files. TensorBoard, for one, writes them in a thread."""
@@ -368,24 +438,64 @@ class KeptFiles:
             time.sleep(QUIET_S)  # a thread that still writes enters `_writes` again meanwhile
         self.open_files.flush()
 
-    def _keep_unlisted(self, path: str, change: Change) -> None:
-        """Copy a file that a version without a record may have written, before the script first overwrites it."""
-        record = self.record
-        is_listed = path in record.in_training or path in record.before_training
-        if not (record.began_late and self.has_joined) or change is Change.APPEND or is_listed:
+    def _keep_foreign(self, path: str, change: Change, *, writes: bool) -> None:
+        """Keep a file that the script is about to destroy for good, unless the script knows what the file holds."""
+        is_renamed = change is Change.MODIFY and not writes
+        if change is Change.APPEND or is_renamed:
             return
-        if not (os.path.isfile(path) and self.knows_origin(path)) or _is_cache(path):
+        # The script may have made its own name a hard link to an earlier file, which a write would change, too.
+        changes_other_name = self._is_catching_up and change is not Change.UNLINK and os.lstat(path).st_nlink > 1
+        if (self._is_own(path) and not changes_other_name) or not self._has_content(path):
             return
-        self._unlisted[kind := is_model(path, or_archive=True)] += 1
-        if self._unlisted[kind] <= MAX_UNLISTED:
-            try:
-                outcome = f"The earlier file is kept as {keep_beside(path, path)}"
-            except OSError as error:
-                outcome = f"The earlier file cannot be kept: {error.strerror}"
-            self.problems.append(
-                f"the script overwrites {path}. Its best score and its history have begun again, as this run began "
-                f"under a version that did not store them. {outcome}"
-            )
+        if self._is_catching_up:
+            is_temporary = not (writes or self.knows_origin(path) or is_model(path))  # as of a compiler
+            if not is_temporary:
+                self.displaced.keep_in_catching_up(path, change)
+            return
+        is_first_change, is_routine = path not in self.own, series_of(path) in self.routine
+        if is_first_change and path in self.of_unknown_scores:
+            self.displaced.keep_inherited(path, change, writes=writes, may_be_best=True)
+        elif is_first_change and _time_of(path) <= self._began_ns:
+            may_be_of_run = self.is_behind or path in self.shared
+            is_superseded = is_routine and path in self.shared
+            if may_be_of_run and not is_superseded:
+                may_be_best = self.record.began_late and is_model(path)
+                self.displaced.keep_inherited(path, change, writes=writes, may_be_best=may_be_best)
+        elif self.has_scores and not is_routine and is_model(path, or_archive=True):
+            self.displaced.keep_rival(path, change)
+
+    def _has_content(self, path: str) -> bool:
+        """Return whether a path is a file whose loss would matter."""
+        is_file = os.path.isfile(path) and not os.path.islink(path)
+        if not is_file or _is_cache(path) or self._of_node.match(path):
+            return False
+        return os.path.getsize(path) > 0 and not is_cut_off(path)
+
+    def _is_own(self, path: str) -> bool:
+        """Return whether the script has written the present version of a file, and knows what that holds."""
+        if path in self.own:
+            return self.own.is_unchanged(path)
+        if path in self.shared:
+            return path in self.earlier and _time_of(path) < self.snapshot_ns
+        if path in self.earlier:
+            return self.snapshot_ns > 0
+        is_of_setup = path in self.record.before_training and not is_model(path)
+        return is_of_setup and _time_of(path) <= self.record.setup_ended_ns
+
+    def _read_own(self) -> None:
+        """Note the versions of the files that the script has finished writing."""
+        if self.own.unread:
+            self.own.read(except_for={opened.path for opened in self.open_files.named()})
+        self.displaced.compare_rivals(except_for=self.own.unread)
+
+    def _end_guard(self) -> None:
+        """Let the script destroy files from here on, other than models that it does not know."""
+        if self._is_catching_up:
+            self._is_catching_up = False
+            self.displaced.settle(was_behind=self.is_behind)
+            with contextlib.suppress(OSError):  # the next start then keeps the files of the script's setup, too
+                if self.record.before_training:
+                    self.record.end_setup(_time_of_files(self.folder))
 
     def _note_log(self, path: str) -> None:
         if len(self.logs) < MAX_LOGS:
@@ -414,10 +524,17 @@ def _time_of_files(folder: Path) -> int:
     return time.time_ns()
 
 
+def _time_of(path: str) -> int:
+    """Return when a file was last written, in nanoseconds; 0 for a missing file."""
+    with contextlib.suppress(OSError):
+        return os.lstat(path).st_mtime_ns
+    return 0
+
+
 def _state_of_map(path: str) -> object:
     """Return a value that changes when the script writes to a mapped file. Not each such write changes its time."""
     with contextlib.suppress(OSError):
-        return os.stat(path).st_mtime_ns, zlib.crc32(_head(path, _MAP_HEAD_BYTES))
+        return os.stat(path).st_mtime_ns, zlib.crc32(head_of(path, _MAP_HEAD_BYTES))
     return None
 
 
@@ -427,26 +544,3 @@ def _is_cache(path: str) -> bool:
 
 def _is_cut_off_file(path: str) -> bool:
     return os.path.isfile(path) and not os.path.islink(path) and is_cut_off(path)
-
-
-def is_model(path: str, *, or_archive: bool = False) -> bool:
-    """Return whether a file is of `torch.save` or of safetensors. or_archive: accept any pickle or zip file, too."""
-    head = _head(path)
-    if head and (path.endswith(_SUFFIXES) or (or_archive and head.startswith((b"\x80", _ZIP)))):
-        return True
-    return (head.startswith(_ZIP) and b"/data.pkl" in head) or _LEGACY in head[:32] or head[4:10] == b'\0\0\0\0{"'
-
-
-def is_cut_off(path: str) -> bool:
-    """Return whether a file is the beginning of a saved model, as after a kill during `torch.save`."""
-    if not (head := _head(path)):
-        return path.endswith(_SUFFIXES) and not os.path.islink(path)
-    return head.startswith(_ZIP) and not zipfile.is_zipfile(path)
-
-
-def _head(path: str, size: int = _HEAD_BYTES) -> bytes:
-    with contextlib.suppress(OSError):
-        if os.path.isfile(path):  # opening a named pipe would block
-            with open(path, "rb") as file:
-                return file.read(size)
-    return b""

@@ -61,6 +61,12 @@ class OpenFile:
             return os.path.samestat(os.fstat(self.descriptor), os.stat(self.path))
         return False
 
+    def reopen(self) -> None:
+        """Make the script go on at the end of the file that has taken this one's path."""
+        with contextlib.suppress(OSError), open(self.path, "a+b") as file:
+            os.dup2(file.fileno(), self.descriptor, inheritable=False)
+            self.appends = True
+
     @property
     def is_at_end(self) -> bool:
         return self.appends or os.lseek(self.descriptor, 0, os.SEEK_CUR) >= os.fstat(self.descriptor).st_size

@@ -32,25 +32,29 @@ class WrittenFiles:
         """The files that the script has written before it joined. Each start writes these again."""
         self.in_training: dict[str, None] = {}
         """The files that the script has written after it joined, in the order of their first write."""
+        self.setup_ended_ns = 0
+        """When the script last got to its training, by the clock of the file system; 0 if that is not recorded."""
         self.is_complete = False
-        """False if the run has begun under a version without such a record, or if the record is full."""
+        """False if the node has trained before it began this record, or if the record is damaged or full."""
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
             has_trained = any(one.name.isdecimal() for one in folder.parent.iterdir())
             with self.path.open("x") as file:
                 json.dump({"format": FORMAT, "complete": not has_trained}, file)
                 file.flush()
-                sync_file(file.fileno())  # after a power cut, an empty record would pass for that of an earlier version
+                sync_file(file.fileno())  # after a power cut, an empty record would not count as complete
         for line in _lines(self.path):
             match line:
                 case {"complete": bool(complete)}:
                     self.is_complete = complete
+                case {"setup_ended_ns": int(time_ns)}:
+                    self.setup_ended_ns = time_ns
                 case [str(path), True]:
                     self.in_training[path] = None
                 case [str(path), False]:
                     self.before_training.add(path)
         self.began_late = not self.is_complete and self.path.exists()
-        """Whether the node had trained before it began this record."""
+        """Whether the node may have trained before it began this record."""
         self.is_complete &= len(self.in_training) < MAX_FILES
 
     def add(self, path: str, *, in_training: bool) -> None:
@@ -59,8 +63,20 @@ class WrittenFiles:
         if path in known or len(known) >= MAX_FILES:
             return
         known.update({path: None})
+        self._append([path, in_training])
+
+    def end_setup(self, time_ns: int) -> None:
+        """Note that the files in `before_training` are as the script has written them. Raises `OSError`."""
+        self._append({"format": FORMAT, "setup_ended_ns": time_ns})
+
+    def _append(self, line: object) -> None:
         with self.path.open("a") as file:
-            file.write("\n" + json.dumps([path, in_training]))
+            file.write("\n" + json.dumps(line))
+
+
+def files_of_training(folder: Path) -> set[str]:
+    """Return the real paths of the files that a script has written after it joined. folder: a `SCRIPT_FOLDER`."""
+    return {str(line[0]) for line in _lines(folder / RECORD_FILE) if isinstance(line, list) and line[1:] == [True]}
 
 
 def written_files(folder: Path) -> set[str]:

@@ -64,7 +64,9 @@ class SharedFolder:
 
     def _check(self, folder: str) -> None:
         with contextlib.suppress(OSError):  # the folder is gone, or its file system has no locks
-            byte = _FIRST_BYTE + zlib.crc32(f"{self._run}/{os.stat(folder).st_ino}".encode())
+            # The inode alone is not enough, as a new folder may get that of one which another script has removed.
+            name = f"{self._run}/{os.stat(folder).st_ino}/{os.path.relpath(folder, self._folder)}"
+            byte = _FIRST_BYTE + zlib.crc32(os.fsencode(name))
             self._lock(_F_OFD_SETLK, fcntl.F_RDLCK, byte)
             if not self._has_warned and self._lock(_F_OFD_GETLK, fcntl.F_WRLCK, byte) != fcntl.F_UNLCK:
                 self._has_warned = True

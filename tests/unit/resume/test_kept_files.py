@@ -20,11 +20,11 @@ import safetensors.torch
 import torch
 
 from adpsgd_node.checkpoint.run_folder import move_aside
-from adpsgd_node.resume.files import aside_file
+from adpsgd_node.resume.files import aside_file, displaced_files
 from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.journal import KEPT_FOLDER, put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
-from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, WrittenFiles, written_files
 
 as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.resume.test"})
 
@@ -386,6 +386,112 @@ def test_a_file_from_before_the_record_is_kept_beside_its_first_new_version(star
         torch.save(value, "best.pt")
     assert {name: torch.load(name) for name in contents()} == {"best.pt": 4, "best.before-restart.pt": 1}
     assert "best.before-restart.pt" in files.problems[0]
+
+
+def kept_models(tmp_path: Path) -> list[object]:
+    return sorted(torch.load(path) for path in (tmp_path / KEPT_FOLDER).rglob("*") if path.is_file())
+
+
+def record_of_other_node(tmp_path: Path, *names: str) -> list[Path]:
+    (tmp_path / "other").mkdir()
+    record = as_node(WrittenFiles, tmp_path / "other" / SCRIPT_FOLDER)
+    for name in names:
+        as_node(record.add, os.path.realpath(name), in_training=True)
+    return [record.path.parent]
+
+
+@pytest.mark.parametrize("way", [way for way in WAYS if way not in ("exclusive", "new folder", "renamed folder")])
+@pytest.mark.parametrize("before_join", [False, True])
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_without_any_record_a_script_that_catches_up_destroys_nothing(start, tmp_path, way, before_join, is_killed):
+    WAYS[way](1)
+    before = {path.read_bytes() for path in Path().iterdir() if not path.is_symlink()}
+    files = start(skips=not before_join)
+    for value in (2, 3)[: 1 if "hard link" in way or way == "removal" else 2]:
+        WAYS[way](value)
+    if not is_killed:
+        files.is_behind = True
+        as_node(files.release)
+    found = [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()]
+    assert all(any(present.startswith(earlier) for present in found) for earlier in before)
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_an_unrecorded_model_does_not_come_back_and_is_kept_only_for_a_trained_run(start, tmp_path, is_behind) -> None:
+    torch.save(1, "best.pt")
+    os.chmod("best.pt", 0o600)
+    files = start()
+    torch.save(2, "best.pt")
+    files.is_behind = is_behind
+    as_node(files.release)
+    assert (torch.load("best.pt"), os.stat("best.pt").st_mode & 0o777) == (2, 0o600)
+    assert (kept_models(tmp_path), len(files.problems)) == (([1], 1) if is_behind else ([], 0))
+    assert (tmp_path / KEPT_FOLDER).exists() == is_behind
+
+
+def test_the_files_of_the_scripts_own_setup_do_not_pile_up(start, tmp_path) -> None:
+    for number in range(3):
+        files = start(skips=False)
+        written(number, name="arguments")
+        skip(files)
+        files.is_behind = True
+        as_node(files.release)
+    assert not (tmp_path / KEPT_FOLDER).exists()
+
+
+def test_a_file_beyond_the_limit_for_copies_is_named_if_the_script_changes_it(start, monkeypatch) -> None:
+    monkeypatch.setattr(displaced_files, "MAX_COPIED_BYTES", 1)
+    for name in ("read", "changed"):
+        written(1, name=name)
+    files = start()
+    open("read", "r+b").close()
+    written(100, "r+", "changed")
+    files.is_behind = True
+    as_node(files.release)
+    (warning,) = files.problems
+    assert f"has changed {Path.cwd()}/changed while" in warning
+
+
+def test_the_files_that_another_node_records_come_back_also_from_before_the_join(start, tmp_path) -> None:
+    os.mkdir("out")
+    torch.save(1, "out/best.pt")
+    with open("out/log", "a", 1) as of_other:
+        of_other.write("first\n")
+        files = start(skips=False)
+        shutil.rmtree("out")
+        os.mkdir("out")
+        with open("out/log", "w") as log:
+            as_node(files.joined, leads=True)
+            as_node(files.share, record_of_other_node(tmp_path, "out/best.pt", "out/log"))
+            torch.save(2, "out/best.pt")
+            assert torch.load("out/best.pt") == 1, "the other script may load it at any moment"
+            as_node(files.release)
+            log.write("own\n")
+        of_other.write("last\n")
+    assert (Path("out/log").read_text(), files.problems, kept_models(tmp_path)) == ("first\nown\nlast\n", [], [])
+
+
+def test_the_last_models_of_another_running_script_are_kept_unless_they_are_the_same(start, tmp_path) -> None:
+    as_node(start().release)
+    torch.save(0, "best.pt")
+    for value in range(1, 5):
+        as_node(torch.save, -value, "best.pt")
+        torch.save(value, "best.pt")
+    as_node(torch.save, 5, "best.pt")
+    for value in (5, 6):
+        torch.save(value, "best.pt")
+    assert kept_models(tmp_path) == [-4, -3]
+
+
+def test_a_model_that_another_script_has_just_removed_can_be_removed_again(start) -> None:
+    as_node(start().release)
+    for name in ("taken.pt", "own.pt"):
+        torch.save(1, name)
+    as_node(os.remove, "taken.pt")
+    for name in ("taken.pt", "own.pt"):
+        os.remove(name)
+    with pytest.raises(FileNotFoundError):
+        os.remove("own.pt")
 
 
 def test_the_open_that_ipython_has_taken_for_its_cells_is_replaced(monkeypatch) -> None:

@@ -141,19 +141,19 @@ class Desk:
         self.clear()
 
     def clear(self) -> None:
-        self.kept = self._new_folder() / "kept"
-        self._patch.chdir(self._new_folder())
+        self.kept = self.new_folder() / "kept"
+        self._patch.chdir(self.new_folder())
 
     def start(self, source: str, *, stop: int = 999, **run) -> list:
         """Return what the script has noted. stop: the run's progress at which the script is interrupted."""
         self._patch.setenv("STOP", str(stop))
         samples = 10 * ("one_epoch" in source or "loader" in source)
-        with contextlib.contextmanager(counted_scripts)(self._patch, self._new_folder()) as counted:
+        with contextlib.contextmanager(counted_scripts)(self._patch, self.new_folder()) as counted:
             with contextlib.suppress(KeyboardInterrupt):
                 counted.run(HEAD + source, samples=samples, others=0, script_folder=str(self.kept), **run)
             return counted.noted
 
-    def _new_folder(self) -> Path:
+    def new_folder(self) -> Path:
         (folder := self._folder / f"folder-{next(self._numbers)}").mkdir()
         return folder
 
@@ -382,3 +382,44 @@ def test_a_damaged_snapshot_is_named_and_the_files_are_still_put_back(desk: Desk
     desk.start(PLAIN, before=31, stop=32)
     assert files()["sample_2"] == "0.5\n"
     assert "cannot read" in desk.warnings[0]
+
+
+WORSE_THEN_BETTER = """
+best = 99.0
+for at in range(10):
+    one_epoch()
+    loss = validate() if at < 7 else 2.0
+    if loss < best:
+        best = loss
+        torch.save(loss, "best.pt")
+note((best, torch.load("best.pt")))
+"""
+
+
+def test_a_late_script_in_a_shared_folder_takes_the_score_of_the_best_model(desk: Desk) -> None:
+    desk.start(WORSE_THEN_BETTER, stop=55)
+    first, desk.kept = desk.kept, desk.new_folder() / "kept"
+    assert desk.start(WORSE_THEN_BETTER, before=55, other_script_folders=(str(first),)) == [(0.5, 0.5)]
+    assert (files(), desk.warnings) == ({"best.pt": 0.5}, [])
+
+
+def test_a_late_script_that_cannot_see_the_other_node_keeps_its_best_model_and_warns(desk: Desk) -> None:
+    desk.start(WORSE_THEN_BETTER, stop=55)
+    desk.kept = desk.new_folder() / "kept"
+    assert desk.start(WORSE_THEN_BETTER, before=55) == [(2.0, 2.0)]
+    (kept,) = desk.kept.with_name("kept-files").rglob("best.pt")
+    assert torch.load(kept) == 0.5
+    assert str(kept) in desk.warnings[0]
+
+
+@pytest.mark.parametrize("names", [["variables.json"], ["written.jsonl"], ["variables.json", "written.jsonl"]])
+@pytest.mark.parametrize("damage", ["emptied", "cut", "removed"])
+def test_no_damaged_record_costs_the_best_model(desk: Desk, names: list[str], damage: str) -> None:
+    desk.start(WORSE_THEN_BETTER, stop=55)
+    for path in (desk.kept / name for name in names):
+        path.unlink() if damage == "removed" else os.truncate(path, path.stat().st_size // 2 * (damage == "cut"))
+    ((best, of_file),) = desk.start(WORSE_THEN_BETTER, before=55)
+    assert best == of_file
+    copies = [*Path().glob("best*.pt"), *desk.kept.with_name("kept-files").rglob("best.pt")]
+    assert 0.5 in map(torch.load, copies)
+    assert best == 0.5 or any("kept as" in warning for warning in desk.warnings)
