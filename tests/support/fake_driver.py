@@ -1,4 +1,4 @@
-"""Build fake libraries of NVIDIA's driver. Environment variables set which GPUs they report, see their sources."""
+"""Build a fake of NVIDIA's management library (NVML)."""
 
 from __future__ import annotations
 
@@ -8,22 +8,13 @@ from pathlib import Path
 
 import pytest
 
-__all__ = ["build_cuda", "build_nvml"]
+__all__ = ["build_nvml"]
 
 
 def build_nvml(folder: Path) -> Path:
-    """Build a fake management library (NVML) with the GPUs in FAKE_GPUS; return its path."""
-    return _build("fake_nvml.c", folder / "libnvidia-ml.so.1")
-
-
-def build_cuda(folder: Path) -> Path:
-    """Build a fake driver library with two GPUs; return its path."""
-    return _build("fake_cuda_driver.c", folder / "libcuda.so.1")
-
-
-def _build(source: str, library: Path) -> Path:
+    """Build the library, which reports the GPUs in FAKE_GPUS; return its path."""
     if shutil.which("cc") is None:
         pytest.skip("no C compiler")
-    command = ["cc", "-shared", "-fPIC", "-Wall", "-Werror", "-o", library, Path(__file__).with_name(source)]
-    subprocess.run(command, check=True)
+    library, source = folder / "libnvidia-ml.so.1", Path(__file__).with_name("fake_nvml.c")
+    subprocess.run(["cc", "-shared", "-fPIC", "-Wall", "-Werror", "-o", library, source], check=True)
     return library

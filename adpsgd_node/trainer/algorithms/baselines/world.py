@@ -17,7 +17,6 @@ import queue
 import socket
 import threading
 import time
-import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -33,9 +32,6 @@ from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.wire.limits import MAX_TOTAL
 from adpsgd_node.wire.trainer import Go
-
-DRIVER = "libcuda.so.1"
-_UUID_BYTES = 16
 
 POLL_INTERVAL_S = 0.2
 """Interval at which a wait checks for messages of the daemon, in seconds."""
@@ -331,28 +327,11 @@ def name_gpu(device: torch.device) -> str:
         return ""
     if hasattr(properties, "uuid"):
         return str(properties.uuid)
-    name = _ask_driver(device.index or 0)  # torch 2.4
-    if not name:
-        warn(
-            "gradients are averaged on the CPU (gloo), which is slower than on the GPU (NCCL), as PyTorch "
-            f"{torch.__version__} cannot identify {device}: install PyTorch 2.5 or later"
-        )
-    return name
-
-
-def _ask_driver(number: int) -> str:
-    """Return the UUID of the GPU with this CUDA device number; empty without a driver that knows the GPU.
-
-    For a MIG instance, cuDeviceGetUuid would return the UUID of the whole GPU; `name_gpu` does not ask for these.
-    """
-    try:
-        driver = ctypes.CDLL(DRIVER)
-    except OSError:
-        return ""
-    device, octets = ctypes.c_int(), (ctypes.c_ubyte * _UUID_BYTES)()
-    if driver.cuInit(0) or driver.cuDeviceGet(ctypes.byref(device), number) or driver.cuDeviceGetUuid(octets, device):
-        return ""
-    return str(uuid.UUID(bytes=bytes(octets)))
+    warn(
+        "gradients are averaged on the CPU (gloo), which is slower than on the GPU (NCCL), as PyTorch "
+        f"{torch.__version__} cannot identify {device}: install PyTorch 2.5 or later"
+    )
+    return ""
 
 
 def is_connection_error(error: BaseException) -> bool:

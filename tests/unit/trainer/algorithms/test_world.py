@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
@@ -22,7 +21,6 @@ from adpsgd_node.trainer.algorithms.baselines.world import (
     listen,
     name_gpu,
 )
-from support.fake_driver import build_cuda
 from support.trainer_world import HOST, LIMIT_S, Member
 
 SIZE = 3
@@ -219,20 +217,15 @@ def show(monkeypatch: pytest.MonkeyPatch, **properties: object) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(**properties))
 
 
-def test_torch_and_the_driver_give_a_gpu_the_same_name(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_gpu_is_named_by_its_uuid(monkeypatch: pytest.MonkeyPatch) -> None:
     show(monkeypatch, name="NVIDIA H200", uuid=UUID(UUID_OF_SECOND))
     assert name_gpu(SECOND) == UUID_OF_SECOND
-    show(monkeypatch, name="NVIDIA H200")  # as torch 2.4
-    monkeypatch.setattr(world_module, "DRIVER", str(build_cuda(tmp_path)))
-    assert name_gpu(SECOND) == UUID_OF_SECOND
-    assert name_gpu(torch.device("cuda", 0)) != UUID_OF_SECOND
     show(monkeypatch, name="NVIDIA A100-SXM4-40GB MIG 1g.5gb", uuid=UUID(UUID_OF_SECOND))
     assert name_gpu(SECOND) == name_gpu(torch.device("cpu")) == "", "an instance of a GPU cannot take part in NCCL"
 
 
-def test_a_gpu_that_nothing_names_is_no_error_but_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    show(monkeypatch, name="AMD Instinct MI300X")
-    monkeypatch.setattr(world_module, "DRIVER", str(tmp_path / "none.so"))
+def test_a_gpu_that_nothing_names_is_no_error_but_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    show(monkeypatch, name="NVIDIA H200")  # as torch 2.4
     with pytest.warns(RuntimeWarning, match="cannot identify cuda:1") as warned:
         assert name_gpu(SECOND) == ""
     assert len(warned) == 1
