@@ -23,6 +23,7 @@ from adpsgd_node.config import runtime_dir
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 from adpsgd_node.system.file_lock import is_locked
+from adpsgd_node.system.file_sync import write_atomically
 
 _DIGEST_LENGTH = 16
 _UP_COMMAND = re.compile(r"adpsgd-node (up|run) ")
@@ -163,11 +164,9 @@ def _is_running(path: Path) -> bool:
 
 def _write(folder: Path, note: ExitNote) -> None:
     """Write a note in one step, so that nobody reads half of it."""
-    path = _path(folder, note)
-    fresh = path.with_name(f".{path.name}.{os.getpid()}")
-    with contextlib.suppress(OSError):  # the note is a convenience: the log says the same
-        fresh.write_text(json.dumps(asdict(note)))
-        fresh.replace(path)
+    # The note is a convenience: the log says the same.
+    with contextlib.suppress(OSError), write_atomically(_path(folder, note)) as file:
+        file.write(json.dumps(asdict(note)).encode())
 
 
 def _read(path: Path) -> ExitNote | None:

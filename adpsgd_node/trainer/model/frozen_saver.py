@@ -33,6 +33,7 @@ from adpsgd_node.checkpoint.model_file import DTYPES, StoredEntry
 from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.core.tensor import QUANT_STATE, SampleKind, TensorSample, can_load
 from adpsgd_node.errors import CheckpointError, ModelError, TrainerError
+from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, current_tensors, fingerprints
@@ -376,10 +377,9 @@ class FrozenSaver:
             self._frozen.write_changed()
             frozen = replace(frozen, files=self._frozen.names)
         path = self._folder / LOCAL_FILE.format(number)
-        temporary = path.with_name(f".{path.name}.tmp")
-        with contextlib.suppress(OSError):  # the daemon keeps using the earlier file
-            temporary.write_bytes(frozen.encode())
-            temporary.replace(path)
+        # After an error, the daemon keeps using the earlier file.
+        with contextlib.suppress(OSError), write_atomically(path, path.with_name(f".{path.name}.tmp")) as file:
+            file.write(frozen.encode())
 
 
 def _from_bytes(data: bytes, like: torch.Tensor) -> torch.Tensor:
