@@ -85,9 +85,3 @@ def binary_size(count: int) -> str:
         if count and count % size == 0:
             return f"{count // size} {unit}"
     return f"{count} bytes"
-
-
-def byte_count(count: float) -> str:
-    """Format a number of bytes in decimal units, as providers bill them: `870 kB`, `1.25 GB`."""
-    unit, size = next(((u, s) for u, s in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)) if count >= 0.9995 * s), ("kB", 1e3))
-    return f"{count / size:.3g} {unit}"

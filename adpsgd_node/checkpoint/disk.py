@@ -15,6 +15,7 @@ from pathlib import Path
 from adpsgd_node.checkpoint.manifest import StoredFile
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.file_sync import sync_file
+from adpsgd_node.text import binary_size
 
 
 class FileWriter:
@@ -61,7 +62,7 @@ def read_small(path: Path, most: int) -> bytes:
     with path.open("rb") as file:
         text = file.read(most + 1)
     if len(text) > most:
-        raise CheckpointError(f"{path.name} is damaged: it is larger than {size_text(most)}, the limit for this file")
+        raise CheckpointError(f"{path.name} is damaged: it is larger than {binary_size(most)}, the limit for this file")
     return text
 
 
@@ -75,14 +76,6 @@ def digest_of(path: Path) -> StoredFile:
 def stored(name: str, content: bytes) -> StoredFile:
     """Return the name, size and digest of a file with this content."""
     return StoredFile(name, len(content), hashlib.sha256(content).hexdigest())
-
-
-def size_text(size_bytes: int) -> str:
-    """Return a size in its largest whole unit, such as 8 MiB."""
-    for unit, factor in (("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if size_bytes and size_bytes % factor == 0:
-            return f"{size_bytes // factor} {unit}"
-    return f"{size_bytes} bytes"
 
 
 def link(source: Path, target: Path) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import psutil
+from rich.filesize import decimal
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
@@ -61,7 +62,7 @@ def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult
         on_cpu = free // (CHECKPOINT_BYTES + STATE_BYTES)
         on_gpu = max((free - PIECES_BYTES) // CHECKPOINT_BYTES, on_cpu)  # a small model has smaller pieces
         fact = (
-            f"{size(free)} are free, enough for a model of {on_gpu / 1e9:.2g} billion parameters on a GPU "
+            f"{decimal(free)} are free, enough for a model of {on_gpu / 1e9:.2g} billion parameters on a GPU "
             f"({CHECKPOINT_BYTES} bytes for each), or {on_cpu / 1e9:.2g} billion on the CPU with AdamW"
         )
         return CheckResult("memory", Severity.FINE, fact)
@@ -74,18 +75,18 @@ def check_memory(tensors: Sequence[TensorSpec], chunk_bytes: int) -> CheckResult
     outer, copy = BYTES_PER_PARAMETER * parameters, STATE_BYTES * parameters
     pieces = min(PIECES_BYTES, ELEMENT_BYTES * parameters)
     fact = (
-        f"averaging the run's model takes {size(places['end'])} of memory (with a GPU, {size(pinned)} of this "
-        f"memory is page-locked), and checkpoints take {size(pieces)} more with a GPU, or {size(copy)} with AdamW on "
-        f"the CPU; {size(free)} are free"
+        f"averaging the run's model takes {decimal(places['end'])} of memory (with a GPU, {decimal(pinned)} of this "
+        f"memory is page-locked), and checkpoints take {decimal(pieces)} more with a GPU, or {decimal(copy)} with "
+        f"AdamW on the CPU; {decimal(free)} are free"
     )
     left, fix = free - places["end"], "give this machine or container more memory"
     if left < pieces:
         return CheckResult("memory", Severity.FAILED, fact, f"{fix}, or stop other programs")
     if left < pieces + outer:
-        fact += f", but outer momentum takes {size(outer)} more on slow links or with many machines"
+        fact += f", but outer momentum takes {decimal(outer)} more on slow links or with many machines"
         return CheckResult("memory", Severity.WARNING, fact, fix)
     if left < copy + outer:
-        fact += f", and outer momentum takes {size(outer)} more on slow links or with many machines"
+        fact += f", and outer momentum takes {decimal(outer)} more on slow links or with many machines"
         return CheckResult("memory", Severity.WARNING, fact, f"if the model is on the CPU, {fix}")
     return CheckResult("memory", Severity.FINE, fact)
 
@@ -97,9 +98,9 @@ def check_shared_memory() -> CheckResult:
     except OSError as error:
         return CheckResult(str(SHARED_MEMORY), Severity.WARNING, f"not available: {error.strerror}", _SHARED_MEMORY_FIX)
     if free < LEAST_SHARED_BYTES:
-        fact = f"only {size(free)} are free; DataLoader workers pass batches through it, and crash when it is full"
+        fact = f"only {decimal(free)} are free; DataLoader workers pass batches through it, and crash when it is full"
         return CheckResult(str(SHARED_MEMORY), Severity.WARNING, fact, _SHARED_MEMORY_FIX)
-    return CheckResult(str(SHARED_MEMORY), Severity.FINE, f"{size(free)} are free")
+    return CheckResult(str(SHARED_MEMORY), Severity.FINE, f"{decimal(free)} are free")
 
 
 def check_descriptors() -> CheckResult:
@@ -122,12 +123,13 @@ def check_disk(config: NodeConfig, tensors: Sequence[TensorSpec]) -> CheckResult
     free = shutil.disk_usage(there).free + sum(_checkpoint_sizes(folder))
     copies = max(LEAST_CHECKPOINTS, config.checkpoint.checkpoint_keep + 1)
     needed = copies * CHECKPOINT_BYTES * sum(spec.elements for spec in tensors) or LEAST_FREE_BYTES
-    fact = f"{size(free)} are free for checkpoints in {folder}"
+    fact = f"{decimal(free)} are free for checkpoints in {folder}"
     if free >= needed:
         return CheckResult("disk", Severity.FINE, fact)
-    fix = f"free {size(needed - free)} on the disk of {folder}, or choose another disk with --checkpoints and --output"
+    lacking = decimal(needed - free)
+    fix = f"free {lacking} on the disk of {folder}, or choose another disk with --checkpoints and --output"
     return CheckResult(
-        "disk", Severity.WARNING, f"nearly full: {fact}, but the checkpoints take up to {size(needed)}", fix
+        "disk", Severity.WARNING, f"nearly full: {fact}, but the checkpoints take up to {decimal(needed)}", fix
     )
 
 
@@ -173,15 +175,6 @@ def _checkpoint_sizes(folder: Path) -> Iterator[int]:
     for path in folder.glob("*/*"):
         with contextlib.suppress(OSError):  # it is being written, or removed
             yield path.stat().st_size
-
-
-def size(count: float) -> str:
-    """Format a number of bytes."""
-    for unit in ("bytes", "kB", "MB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:.3g} GB"
 
 
 def check_bbr() -> Iterator[CheckResult]:

@@ -13,9 +13,10 @@ import os
 import time
 from collections.abc import AsyncIterator
 
+from rich.filesize import decimal
+
 from adpsgd_cli.doctor.file import SET_CLOCK
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_cli.doctor.machine import size
 from adpsgd_cli.doctor.port import ConnectionListener
 from adpsgd_cli.doctor.seed import SeedNode, request_offer
 from adpsgd_node.core.exchange.encoding import CODINGS, EIGHTH, QUARTER, EncodingChooser, bytes_per_value
@@ -158,10 +159,10 @@ async def measure(
     if not rate or not seed.tensors:
         return [CheckResult(check, Severity.FINE, fact)]
     elements = sum(spec.elements for spec in seed.tensors)
-    fact += f", {size(rate)}/s: to fetch the model takes {measured_duration(4 * elements / rate)}"
+    fact += f", {decimal(round(rate))}/s: to fetch the model takes {measured_duration(4 * elements / rate)}"
     upload = await _upload_rate(seed, config, transport)
     if upload:
-        fact += f"; this machine uploads {size(upload)}/s"
+        fact += f"; this machine uploads {decimal(round(upload))}/s"
     if config.algorithm in (AlgorithmName.AD_PSGD, AlgorithmName.D_PSGD):
         fact += f"; each time two nodes average their models, each sends {_exchange_size(config.exchange, elements)}"
     findings = [CheckResult(check, Severity.FINE, fact)]
@@ -179,7 +180,7 @@ async def measure(
 def _exchange_size(config: ExchangeConfig, elements: int) -> str:
     """Return how much of a model with so many elements an exchange sends; less, the closer the models are."""
     counts = bytes_per_value(config.codec, elements)
-    least, most = (size(each * elements * config.exchange_fraction) for each in counts)
+    least, most = (decimal(round(each * elements * config.exchange_fraction)) for each in counts)
     if least == most or config.clip_exchange:  # clipped exchanges send no quantized values
         return most
     return f"between {least.removesuffix(most[most.index(' ') :])} and {most}"

@@ -10,6 +10,8 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
+from rich.filesize import decimal
+
 from adpsgd_node.core.exchange.engine import HANDSHAKE_REASONS
 from adpsgd_node.core.exchange.frame import Decline, DeclineReason, Outcome, Role
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
@@ -263,8 +265,8 @@ class ExchangeCost:
             elif (delay := self._main_delay()) is not None:
                 often += f" (not more often, because {delay.value})"
             else:
-                takes += f" ({_size(self._size.value / seconds)}/s)"
-        sent = f"Per training step, this node sends {_size(self._sent.value / steps)}"
+                takes += f" ({decimal(round(self._size.value / seconds))}/s)"
+        sent = f"Per training step, this node sends {decimal(round(self._sent.value / steps))}"
         return f"this node averages its model with another node {often}. {takes}. {sent}"
 
     def _main_delay(self) -> Delay | None:
@@ -282,11 +284,6 @@ def _asked(exchanges_per_step: float) -> str:
     if exchanges_per_step > 1:
         return f"{exchanges_per_step:.3g} exchanges per step"
     return f"an exchange {_every(1 / exchanges_per_step)}"
-
-
-def _size(count: float) -> str:
-    size, unit = (count / 1e3, "kB") if round(count / 1e3) < 1000 else (count / 1e6, "MB")
-    return f"{size:.2g} {unit}" if size < 10 else f"{size:.0f} {unit}"
 
 
 @dataclass(frozen=True, slots=True)

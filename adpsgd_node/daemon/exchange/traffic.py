@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from rich.filesize import decimal
+
 from adpsgd_node.core.exchange.encoding import QUARTER, SMALL_ELEMENTS, bytes_per_value
 from adpsgd_node.core.gain.interval import BYTE_BUDGET
 from adpsgd_node.daemon.config.settings import ExchangeConfig
 from adpsgd_node.telemetry.log import EventLog
-from adpsgd_node.text import byte_count
 
 DISTANT_ADAPTATION = 0.2
 """Part of the way by which one exchange moves the share of those that leave the local network."""
@@ -73,6 +74,6 @@ class Traffic:
         if self._announced:
             EventLog("node").notice(
                 f"this node exchanges as often as saves time, and sends about "
-                f"{byte_count(round(3600 * self._sent / seconds))} an hour. If that traffic is billed, as between a "
+                f"{decimal(round(3600 * self._sent / seconds))} an hour. If that traffic is billed, as between a "
                 "cloud's zones, start all nodes with --metered"
             )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 
+from rich.filesize import decimal
+
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Phase
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run.progress import ProgressCounter
@@ -12,7 +14,7 @@ from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.node_output import NodeOutput
-from adpsgd_node.text import byte_count, duration, join_names
+from adpsgd_node.text import duration, join_names
 
 BAR_COLUMNS = 10
 """With this width, the line of a run of up to 99,999 steps fits into 80 columns."""
@@ -60,7 +62,7 @@ class LiveLine:
             return
         loss = self._report.reading(now).loss
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
-        self._output.tell(f"{'; '.join(facts)}; this machine sent {byte_count(node.upload_limit.sent_bytes)}.")
+        self._output.tell(f"{'; '.join(facts)}; this machine sent {decimal(node.upload_limit.sent_bytes)}.")
         if not node.failed and (speed_up := self._report.speed_up.summary()):
             self._output.tell(speed_up)
             EventLog("progress").info(f"{speed_up[0].lower()}{speed_up[1:-1]}")  # which a terminal does not show

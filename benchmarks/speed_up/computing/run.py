@@ -31,7 +31,7 @@ ENVIRONMENT = {
 WITH_NODES = (Kind.NODES, Kind.OTHER)
 LOG = "output.log"
 START_LIMIT_S, RUN_LIMIT_S = 300.0, 1800.0
-BYTES = {"kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
+BYTES = {"bytes": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
 
 
 def run(cell: Cell, folder: Path, *, small: bool, bin_folder: Path) -> dict[str, Any]:
@@ -88,7 +88,8 @@ def from_terminals(texts: list[str]) -> dict[str, float | None]:
     text = "\n".join(texts)
     live = [float(found) for found in re.findall(r"2 machines ([\d.]+)x", text)]
     final = [float(found) for found in re.findall(r"The run was about ([\d.]+) times", text)]
-    sent = [float(count) * BYTES[unit] for count, unit in re.findall(r"this machine sent ([\d.]+) (\w+)", text)]
+    amounts = re.findall(r"this machine sent ([\d.,]+) (\w+)", text)
+    sent = [float(count.replace(",", "")) * BYTES[unit] for count, unit in amounts]
     if len(sent) != len(texts):
         raise RuntimeError("a node has not trained, as its terminal shows no summary")
     return {

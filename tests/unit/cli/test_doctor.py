@@ -81,11 +81,11 @@ def test_a_node_that_nobody_calls_averages_only_in_its_own_exchanges() -> None:
 @pytest.mark.parametrize(
     ("config", "elements", "text"),
     [
-        (ExchangeConfig(), 124_000_000, "between 62 and 248 MB"),
-        (ExchangeConfig(), 1_000_000, "between 500 kB and 2 MB"),
-        (ExchangeConfig(clip_exchange=0.5), 124_000_000, "248 MB"),  # no quantized values
-        (ExchangeConfig(codec=CodecChoice.INT8, clip_exchange=0.5), 124_000_000, "248 MB"),
-        (ExchangeConfig(codec=CodecChoice.FP32, exchange_fraction=0.5), 124_000_000, "248 MB"),
+        (ExchangeConfig(), 124_000_000, "between 62.0 and 248.0 MB"),
+        (ExchangeConfig(), 1_000_000, "between 500.0 kB and 2.0 MB"),
+        (ExchangeConfig(clip_exchange=0.5), 124_000_000, "248.0 MB"),  # no quantized values
+        (ExchangeConfig(codec=CodecChoice.INT8, clip_exchange=0.5), 124_000_000, "248.0 MB"),
+        (ExchangeConfig(codec=CodecChoice.FP32, exchange_fraction=0.5), 124_000_000, "248.0 MB"),
     ],
 )
 def test_the_size_of_an_exchange_follows_from_the_settings(config: ExchangeConfig, elements: int, text: str) -> None:
@@ -152,7 +152,7 @@ def test_memory_counts_checkpoints(monkeypatch, free_gb: float, outcome: Severit
     found = machine.check_memory([TensorSpec("weight", (10**9,), "float32", Segment.PARAMETERS)], 1 << 20)
     assert found.outcome is outcome
     assert fix in found.fix
-    assert "537 MB more with a GPU, or 8 GB with AdamW on the CPU" in found.fact
+    assert "536.9 MB more with a GPU, or 8.0 GB with AdamW on the CPU" in found.fact
 
 
 def test_memory_is_checked_without_cgroups(monkeypatch, tmp_path) -> None:

@@ -39,12 +39,12 @@ def after(
 @pytest.mark.parametrize(
     ("cost", "said"),
     [
-        (after(STARTED), "every 20 steps. This takes 2 s (5 MB/s). Per training step, this node sends 500 kB"),
-        (after(ANSWERED), "every 20 steps. This takes 2 s. Per training step, this node sends 500 kB"),
-        (after(replace(STARTED, seconds=40.0, turn_wait_s=3.0), turn_s=2.0, busy_s=1.0), "40 s (250 kB/s)"),
-        (after(STARTED, pause_s=60.0), "2 s (5 MB/s). Per"),
+        (after(STARTED), "every 20 steps. This takes 2 s (5.0 MB/s). Per training step, this node sends 500.0 kB"),
+        (after(ANSWERED), "every 20 steps. This takes 2 s. Per training step, this node sends 500.0 kB"),
+        (after(replace(STARTED, seconds=40.0, turn_wait_s=3.0), turn_s=2.0, busy_s=1.0), "40 s (250.0 kB/s)"),
+        (after(STARTED, pause_s=60.0), "2 s (5.0 MB/s). Per"),
         (after(replace(STARTED, seconds=120.0)), "This takes 2 min ("),
-        (after(replace(STARTED, bytes_sent=999_600), 1), "sends 1 MB"),
+        (after(replace(STARTED, bytes_sent=999_600), 1), "sends 999.6 kB"),
     ],
     ids=["started", "answered", "slow link", "script's pause", "minutes", "rounded"],
 )
@@ -80,7 +80,7 @@ def test_exchanges_that_peers_start_count_but_not_as_asked_for() -> None:
         cost.note(ANSWERED, step + 10, step + 10)
     assert "every 10 steps (it starts an exchange every 20 steps, as --exchanges-per-step asks)" in cost.describe(0.05)
     assert "with another node every 10 steps" in cost.describe(1.0)
-    assert "this node sends 1 MB" in cost.describe(1.0)
+    assert "this node sends 1.0 MB" in cost.describe(1.0)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_bytes_sent_while_the_script_makes_no_steps_count_with_the_next_one() ->
         cost.note(ANSWERED, 10, 1.0)
     assert cost.describe(1.0) == "", "it takes exchanges after two different steps"
     cost.note(ANSWERED, 20, 2.0)
-    assert "this node sends 3 MB" in cost.describe(1.0)
+    assert "this node sends 3.0 MB" in cost.describe(1.0)
 
 
 def test_broken_exchanges_count_only_their_bytes() -> None:
@@ -131,7 +131,7 @@ def test_broken_exchanges_count_only_their_bytes() -> None:
     cost.note(replace(STARTED, outcome=Outcome.BROKEN, seconds=50.0, bytes_sent=100_000_000), 190, 100.0)
     cost.note(STARTED, 200, 102.0)
     said = cost.describe(1.0)
-    assert "every 20 steps. This takes 2 s (5 MB/s). Per training step, this node sends 1.3 MB" in said
+    assert "every 20 steps. This takes 2 s (5.0 MB/s). Per training step, this node sends 1.3 MB" in said
 
 
 def attempt(outcome: Outcome, *, seconds: float = 0.1, moved: bool = False, cause: str = "") -> ExchangeReport:
