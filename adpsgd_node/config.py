@@ -111,6 +111,11 @@ class Setting:
         return self.type in (bool, bool | None)
 
     @property
+    def is_hidden(self) -> bool:
+        """Whether the help leaves the setting out, as its group says. The manual still lists it."""
+        return bool(getattr(self.owner, "is_hidden", False))
+
+    @property
     def retired(self) -> bool:
         """Whether the setting was removed. It is still read, so that its users get an explanation."""
         return bool(getattr(self.owner, "retired", False))

@@ -57,7 +57,7 @@ ESSENTIAL: Mapping[str, Mapping[str, tuple[str, str]]] = {
 """The options that most users need, by group and name. Each has the placeholder of its value, and its help text."""
 
 _ALL = "adpsgd.help-all"
-_EPILOG = "--help-all lists every option."
+_EPILOG = "--help-all lists the other options."
 
 
 def _show_all(context: typer.Context, wanted: bool) -> None:
@@ -71,7 +71,7 @@ HELP_ALL = inspect.Parameter(
     "help_all",
     inspect.Parameter.KEYWORD_ONLY,
     default=typer.Option(
-        False, "--help-all", callback=_show_all, is_eager=True, show_default=False, help="Show every option, and exit."
+        False, "--help-all", callback=_show_all, is_eager=True, show_default=False, help="Show more options, and exit."
     ),
     annotation=bool,
 )
@@ -220,7 +220,7 @@ def _options(config_class: type[Any]) -> Iterator[inspect.Parameter]:
             else _metavar(setting.type),
             rich_help_panel=panel,
             show_default=False,
-            hidden=setting.retired,
+            hidden=setting.retired or setting.is_hidden,
         )
         annotation: Any = Optional[bool] if is_flag else Optional[str]  # noqa: UP045 - typer wants it evaluated
         if _is_list(setting):

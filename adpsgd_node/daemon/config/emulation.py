@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from adpsgd_node.ids import valid_name
 from adpsgd_node.settings.quantity import Megabits, Milliseconds
@@ -22,6 +23,9 @@ MAX_LINK_MBPS = 1_000_000.0
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EmulationConfig:
     """Artificial slowness of computation and network links."""
+
+    is_hidden: ClassVar[bool] = True
+    """These options serve experiments and tests; in the help, they would distract those who train."""
 
     slow: tuple[str, ...] = ()
     """Slow down the computation of these nodes, `NODE=FACTOR,...`: each training step takes FACTOR times as long.
