@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from adpsgd_node.checkpoint.frozen_file import WholeTensor
+from adpsgd_node.checkpoint.model_checksum import verify_model_file
 from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, item_bytes, read_header, read_metadata
 from adpsgd_node.core.run.best import MAX_KEY, Best
@@ -76,7 +77,8 @@ def why_unfit(path: Path, tensors: Sequence[WholeTensor]) -> str:
                     if np.isnan(values).any() or (tensor.exchanged and np.isinf(values).any()):
                         return f"{tensor.name} is not finite"
                 at = end
-        return "" if at == path.stat().st_size else "its file has another length"
+        verify_model_file(path)
+        return ""
     except (TrainerError, KeyError, TypeError, ValueError, RecursionError):
         return "its file is damaged"
 

@@ -189,7 +189,8 @@ def find_large(frozen: FrozenTensors, folder: Path) -> dict[str, tuple[Path, int
         try:
             header, start = read_header(path)
         except TrainerError as error:
-            raise CheckpointError(f"cannot read the frozen parameters in {path}: {error.__cause__}; {_AGAIN}") from None
+            why = error.__cause__ or "the file is incomplete"
+            raise CheckpointError(f"cannot read the frozen parameters in {path}: {why}; {_AGAIN}") from None
         for name, entry in header.items():
             if name in wanted and name not in found:
                 found[name] = (path, *_span(path, entry, start, wanted[name]))

@@ -27,7 +27,8 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, file_parts, find_large
-from adpsgd_node.checkpoint.model_file import StoredEntry, encode_header, float_dtype, read_header
+from adpsgd_node.checkpoint.model_checksum import NO_CHECKSUM, checksum_of
+from adpsgd_node.checkpoint.model_file import CHECKSUM_KEY, StoredEntry, encode_header, float_dtype, read_header
 from adpsgd_node.checkpoint.stored_model import (
     SET_KEY,
     ShardIndex,
@@ -77,7 +78,7 @@ class ModelDraft:
         """The present paths of the files, as long as no model has them."""
         try:
             for number, (file, shard) in enumerate(zip(self._files, self._shards, strict=True)):
-                header = encode_header(shard, self._metadata)
+                header = self._header(number, NO_CHECKSUM)
                 file.write_bytes(header)
                 at = len(header)
                 for entry in shard:
@@ -122,12 +123,16 @@ class ModelDraft:
         next(filled, None)  # lets their source end, which may hold a buffer that other threads wait for
 
     def commit(self) -> Path:
-        """Sync the files, and put them in the place of an earlier model; return the path of the single file or index.
+        """Give each file its checksum, sync the files, and put them in the place of an earlier model.
 
-        Raises `OSError`.
+        Returns the path of the single file or of the index. Raises `OSError`.
         """
         for number in range(len(self._files)):
             file = self._file(number)
+            file.seek(len(self._header(number, NO_CHECKSUM)))
+            checksum = checksum_of(file)  # read back, as the tensors were written in any order
+            file.seek(0)
+            file.write(self._header(number, checksum))
             file.flush()
             sync_file(file.fileno())
         self._close()
@@ -193,6 +198,10 @@ class ModelDraft:
                 temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)
+
+    def _header(self, number: int, checksum: str) -> bytes:
+        """Return the header of a file, whose length does not depend on the checksum."""
+        return encode_header(self._shards[number], {**self._metadata, CHECKSUM_KEY: checksum})
 
     def _temporary(self, name: str) -> Path:
         """Return a name that no other draft uses, not even one in a thread that waits for its disk."""

@@ -8,6 +8,7 @@ library accepts.
 from __future__ import annotations
 
 import json
+import os
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ if TYPE_CHECKING:  # commands that only read a model do not load protobuf
 
 MAX_HEADER_BYTES = 100_000_000
 """Longest JSON header that is read (the limit of the safetensors library)."""
+CHECKSUM_KEY = "crc32"
+"""Key of a file's checksum in its metadata; see `model_checksum`."""
 
 _LENGTH = struct.Struct("<Q")
 _ALIGNMENT = 8
@@ -115,7 +118,8 @@ def final_model_metadata(run: str, schema: bytes, node: str, agreed: Agreed) -> 
 def read_metadata(path: Path) -> dict[str, str]:
     """Return the metadata of a model file: run, schema, node, steps, ... Raises `TrainerError`."""
     header, _ = read_header(path)
-    return dict(header.get("__metadata__", {}))
+    # The checksum describes the file, and would be wrong in another file with this model.
+    return {key: value for key, value in header.get("__metadata__", {}).items() if key != CHECKSUM_KEY}
 
 
 def read_tensors(path: Path) -> dict[str, npt.NDArray[np.float32]]:
@@ -126,16 +130,11 @@ def read_tensors(path: Path) -> dict[str, npt.NDArray[np.float32]]:
 def float_tensors(path: Path) -> Iterator[tuple[str, npt.NDArray[np.float32]]]:
     """Yield name and fp32 values of each floating-point tensor, in the order of the header. Raises `TrainerError`."""
     header, start = read_header(path)
-    size_bytes = path.stat().st_size - start
     with path.open("rb") as file:  # not mapped: some network file systems cannot do that
         for name, entry in header.items():
             if name == "__metadata__" or entry["dtype"] not in FLOATS:
                 continue
             first, last = entry["data_offsets"]
-            if not 0 <= first <= last <= size_bytes:
-                raise TrainerError(
-                    f"{path} is incomplete: it ends within tensor {name!r}. If you copied the file, copy the file again"
-                )
             file.seek(start + first)
             stored = np.frombuffer(file.read(last - first), FLOATS[entry["dtype"]])
             yield name, stored.astype(np.float32).reshape(entry["shape"])
@@ -158,13 +157,18 @@ def encode_header(entries: Iterable[StoredEntry], metadata: Mapping[str, str]) -
 
 
 def read_header(path: Path) -> tuple[dict[str, Any], int]:
-    """Return the JSON header, and the offset at which the tensors start. Raises `TrainerError`."""
+    """Return the JSON header, and the offset at which the tensors start.
+
+    Raises `TrainerError`, also if the file is shorter or longer than its header says.
+    """
     try:
         with path.open("rb") as file:
             prefix = file.read(_LENGTH.size)
             length = _header_length(prefix)
             encoded = file.read(length) if length <= MAX_HEADER_BYTES else b""
+            size_bytes = os.fstat(file.fileno()).st_size - _LENGTH.size - length
         header = _parse_header(encoded)
+        _check_size(path, header, size_bytes)
     except OSError as error:
         raise TrainerError(f"cannot read the model {path}: {error.strerror or error}") from error
     except ValueError as error:
@@ -172,6 +176,25 @@ def read_header(path: Path) -> tuple[dict[str, Any], int]:
             f"{path} is damaged, or not a safetensors file. If you copied the file, copy the file again"
         ) from error
     return header, _LENGTH.size + length
+
+
+def _check_size(path: Path, header: Mapping[str, Any], size_bytes: int) -> None:
+    """Check that the tensors end where the file does. Raises `TrainerError` if it is cut, else `ValueError`."""
+    end = 0
+    for name, entry in header.items():
+        if name == "__metadata__":
+            continue
+        match entry:
+            case {"data_offsets": [int(first), int(last)]} if 0 <= first <= last:
+                end = max(end, last)
+            case _:
+                raise ValueError(f"{name!r} has no place in the file")
+        if end > size_bytes:
+            raise TrainerError(
+                f"{path} is incomplete: it ends within tensor {name!r}. If you copied the file, copy the file again"
+            )
+    if end != size_bytes:
+        raise ValueError("the file does not end with its last tensor")
 
 
 def decode_header(data: bytes) -> tuple[dict[str, Any], int]:

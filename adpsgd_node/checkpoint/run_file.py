@@ -13,6 +13,7 @@ from typing import Any
 
 from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
+from adpsgd_node.checkpoint.stored_model import PRETRAINED_FILES
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.run.best import MAX_KEY, Best, Choice, best_of
@@ -78,6 +79,8 @@ class RunRecord:
     """Whether the node has started a script that has trained, and has not ended well since."""
     stopped_early: bool = False
     """Whether the early stopping of a plain loop has finished the run, so that an edited script continues it."""
+    pretrained_files: tuple[str, ...] = ()
+    """The files that `from_pretrained` needs, and that lay beside the final model when this node finished the run."""
 
     @property
     def target_samples(self) -> int:
@@ -131,6 +134,7 @@ def encode_run(record: RunRecord) -> bytes:
         "extra": record.extra,
         "script_is_due": int(record.script_is_due),
         "stopped_early": int(record.stopped_early),
+        "pretrained_files": dict.fromkeys(record.pretrained_files, 1),
     }
     return (json.dumps(fields, indent=2) + "\n").encode()
 
@@ -183,6 +187,7 @@ def decode_run(data: bytes) -> RunRecord:
         extra=read.count("extra"),
         script_is_due=bool(read.count("script_is_due", 1)),
         stopped_early=bool(read.count("stopped_early", 1)),
+        pretrained_files=tuple(name for name in PRETRAINED_FILES if read.inner("pretrained_files").count(name, 1)),
     )
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.disk import read_small
+from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, is_config_of_transformers
 from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
 from adpsgd_node.checkpoint.lock import is_locked, lock_file
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
@@ -16,6 +16,7 @@ from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write
 from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
+from adpsgd_node.ids import RunId
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.system.file_sync import sync_folder
@@ -29,7 +30,6 @@ _RESULTS = re.compile(
     r"|adapter_config\.json|adapter_model\.safetensors|generation_config\.json"
 )
 """What a node and the example tasks write to the output folder, which may hold the user's own files, too."""
-MAX_CONFIG_BYTES = 16 << 20
 MAX_DEPTH = 2
 """How far below the searched folder output folders are found: `runs/<run>/<node>`."""
 MAX_FOLDERS = 10_000
@@ -130,10 +130,9 @@ def move_aside(output: Path, checkpoints: Path, *, results: bool = True) -> Path
 
 def _is_result(path: Path) -> bool:
     """Return whether a node has written this file of an output folder."""
-    if path.name == "config.json":  # that of a Transformers model; many projects have one of their own
-        with contextlib.suppress(OSError, CheckpointError):
-            return b'"transformers_version"' in read_small(path, MAX_CONFIG_BYTES)
-    return _RESULTS.fullmatch(path.name) is not None
+    if path.name == "config.json":
+        return is_config_of_transformers(path)
+    return _RESULTS.fullmatch(path.name.removesuffix(DAMAGED_SUFFIX)) is not None
 
 
 def _move(path: Path, folder: Path) -> None:
@@ -168,6 +167,7 @@ def read_folder(
     run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
         return None
+    record = record or store.run_record(run_id)
     checkpoint = next(store.usable(run_id, on_error), None)
     return RunFolder(
         path=path,
@@ -177,6 +177,14 @@ def read_folder(
         checkpoint=checkpoint,
         in_use=is_locked(store.folder / LOCK_FILE),
     )
+
+
+def record_of(path: Path, run_id: RunId) -> RunRecord | None:
+    """Return a run's record in an output folder, or a checkpoint's copy if the folder's is missing or damaged."""
+    with contextlib.suppress(CheckpointError):  # the folder's node reports that
+        if (record := read_run(path)) is not None:
+            return record if record.run_id == run_id else None
+    return Store(path / CHECKPOINTS, keep=1).run_record(run_id)
 
 
 def checkpoints_of(path: Path, record: RunRecord | None) -> Path:

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run, read_run
-from adpsgd_node.checkpoint.run_folder import MAX_FOLDERS, checkpoints_of
+from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run
+from adpsgd_node.checkpoint.run_folder import MAX_FOLDERS, checkpoints_of, record_of
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
@@ -62,9 +62,8 @@ def _folders_beside(output: Path, run_id: RunId) -> Iterator[Sibling]:
     except OSError:
         return
     for path in paths:
-        with contextlib.suppress(OSError, CheckpointError):  # a node reports its own damaged files
-            record = read_run(path) if path.name != output.name and (path / RUN_FILE).is_file() else None
-            if record is not None and record.run_id == run_id:
+        with contextlib.suppress(OSError):  # another user's folder
+            if path.name != output.name and (record := record_of(path, run_id)) is not None:
                 yield Sibling(path, checkpoints_of(path, record), record.state)
 
 

@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.disk import FileWriter
+from adpsgd_node.checkpoint.extra_files import SPEC_FILE
 from adpsgd_node.checkpoint.lock import Lock, lock_file
 from adpsgd_node.checkpoint.manifest import (
     LIST_FILE,
@@ -42,6 +43,7 @@ from adpsgd_node.checkpoint.manifest import (
     encode_manifest,
     valid_extra_name,
 )
+from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run
 from adpsgd_node.errors import CheckpointError, ConfigError
 from adpsgd_node.ids import RunId
 from adpsgd_node.system.file_sync import sync_folder
@@ -50,6 +52,10 @@ TEMPORARY = ".tmp-"
 TRAINER_FOLDER = ".trainer"
 LOCK_FILE = ".lock"
 NUMBER_DIGITS = 6
+ALWAYS_LISTED = (RUN_FILE, SPEC_FILE)
+"""Further files that a checkpoint has if it has any."""
+MAX_VERIFIED_BYTES = 16 << 20
+"""Larger further files, which hold frozen tensors, are compared with their digests only when they are used."""
 
 T = TypeVar("T")
 
@@ -93,7 +99,17 @@ class Checkpoint:
         """Return the further files, which `beside.json` lists. Raises `CheckpointError` if that list is damaged."""
         path = self.path / LIST_FILE
         with disk.reading(path):
-            return decode_extra_files(disk.read_small(path, MAX_LIST_BYTES)) if path.exists() else ()
+            # The manifest does not mention the list, so only the files that it would list show that it is lost.
+            if not path.exists() and not any((self.path / name).exists() for name in ALWAYS_LISTED):
+                return ()
+            return decode_extra_files(disk.read_small(path, MAX_LIST_BYTES))
+
+    def verify_extra_files(self) -> None:
+        """Compare the digests of the further files, but only the sizes of large ones. Raises `CheckpointError`."""
+        for file in self.extra_files():
+            _check_size(self.path, file)
+            if file.size_bytes <= MAX_VERIFIED_BYTES:
+                self.read_extra(file.name, file.size_bytes)
 
     def read_extra(self, name: str, most: int) -> bytes | None:
         """Return the content of one of these files of up to `most` bytes; None if missing. Raises `CheckpointError`."""
@@ -256,6 +272,15 @@ class Store:
                 found.append(_read(path, but=TRAINER_FILE))
         return [checkpoint for checkpoint in found if checkpoint.manifest.run_id == run_id]
 
+    def run_record(self, run_id: RunId) -> RunRecord | None:
+        """Return the newest sound copy of the run's record in a checkpoint; None if there is none."""
+        for path in self.paths():
+            with contextlib.suppress(CheckpointError):  # an earlier checkpoint may have a sound copy
+                record = _read(path, but=TRAINER_FILE).decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+                if record is not None and record.run_id == run_id:
+                    return record
+        return None
+
     def prune(self, run_id: RunId) -> list[Path]:
         """Remove this run's checkpoints beyond the number to keep, and return their paths. Raises `OSError`.
 
@@ -390,12 +415,16 @@ def _read(path: Path, but: str = "") -> Checkpoint:
     if but:
         manifest = replace(manifest, files=tuple(file for file in manifest.files if file.name != but))
     for file in manifest.files:
-        with disk.reading(path / file.name):
-            size_bytes = (path / file.name).stat().st_size
-        if size_bytes != file.size_bytes:
-            raise CheckpointError(
-                f"{path / file.name} is damaged: it has {size_bytes} bytes instead of {file.size_bytes}"
-            )
+        _check_size(path, file)
     if not any(file.name == MODEL_FILE for file in manifest.files):
         raise CheckpointError(f"{where} lists no {MODEL_FILE}, so this checkpoint has no model")
     return Checkpoint(path, manifest)
+
+
+def _check_size(folder: Path, file: StoredFile) -> None:
+    """Raise `CheckpointError` unless a file exists, and has its full size."""
+    path = folder / file.name
+    with disk.reading(path):
+        size_bytes = path.stat().st_size
+    if size_bytes != file.size_bytes:
+        raise CheckpointError(f"{path} is damaged: it has {size_bytes} bytes instead of {file.size_bytes}")

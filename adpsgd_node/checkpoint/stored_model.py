@@ -34,6 +34,8 @@ _AGAIN = (
 INDEX_SUFFIX = ".index.json"
 SET_KEY = "shards"
 """Key of a random value in the metadata of all files of a model that this package writes."""
+PRETRAINED_FILES = ("config.json", "generation_config.json", "adapter_config.json", "adapter_model.safetensors")
+"""What `from_pretrained` needs beside the final model, depending on the kind of model."""
 
 
 def written_path(path: Path) -> Path | None:

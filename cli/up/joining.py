@@ -18,7 +18,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_file import RunRecord, read_run
+from adpsgd_node.checkpoint.run_file import RunRecord
+from adpsgd_node.checkpoint.run_folder import record_of
 from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, join_text, mapped_address, runtime_dir
 from adpsgd_node.daemon.config.credentials import credentials_of, open_files
 from adpsgd_node.daemon.config.join_token import MAX_TOKEN_LENGTH, JoinToken, decode_token, has_token
@@ -30,18 +31,18 @@ from adpsgd_node.daemon.membership.own_address import is_own_host, without_own_b
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.problem_advice import MAY_HAVE_FINISHED
 from adpsgd_node.errors import (
-    CheckpointError,
     ConfigError,
     HandshakeError,
     JoinError,
     NameInUseError,
 )
-from adpsgd_node.ids import Address, valid_name
+from adpsgd_node.ids import Address, RunId, valid_name
 from adpsgd_node.net.grpc_transport import GrpcTransport
 from adpsgd_node.net.probe import SILENCE, first_answer, reachable_first
 from adpsgd_node.net.tls.run_key import RunKey, new_key, write_keys
 from adpsgd_node.net.transport import Method, Transport
 from adpsgd_node.settings.address import parse_seed
+from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import printable, read_text
 from adpsgd_node.wire.membership import decode_node_name, encode_node_name
 
@@ -152,9 +153,8 @@ def _of_held_run(config: NodeConfig, named: Given) -> Given:
 def _record_of(config: NodeConfig) -> RunRecord | None:
     """Return the record of the run that a node has stored, or with `--per-gpu` the node of its first GPU."""
     for folder in (config.folder, (config.output or config.folder.parent) / f"{config.name}-gpu0"):
-        with contextlib.suppress(CheckpointError):  # the node reports a damaged record
-            if (record := read_run(folder)) is not None and record.run_id == config.run:
-                return record
+        if (record := record_of(folder, RunId(config.run))) is not None:
+            return record
     return None
 
 
@@ -200,7 +200,8 @@ def own_name(config: NodeConfig) -> str:
 
 def store_name(folder: Path, host: str, name: str) -> None:
     """Note that the node of this host has this name and folder. Raises `OSError`."""
-    (folder / NAME_FILE).write_text(f"{host} {name}\n")
+    with write_atomically(folder / NAME_FILE) as file:
+        file.write(f"{host} {name}\n".encode())
 
 
 def _stored_names(config: NodeConfig) -> list[str]:
@@ -212,7 +213,8 @@ def _stored_names(config: NodeConfig) -> list[str]:
 def stored_name(folder: Path, host: str) -> str:
     """Return the name that a node of this host has stored in a folder; empty if none has."""
     try:
-        stored_host, name = read_text(folder / NAME_FILE, MAX_FILE_BYTES).split()
+        line, _ = read_text(folder / NAME_FILE, MAX_FILE_BYTES).split("\n", 1)  # a cut line may hold another name
+        stored_host, name = line.split()
     except (OSError, ValueError):
         return ""
     return name if stored_host == host and valid_name(name) else ""

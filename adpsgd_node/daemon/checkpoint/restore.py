@@ -20,11 +20,11 @@ from adpsgd_node.checkpoint.extra_files import (
     with_extra_samples,
 )
 from adpsgd_node.checkpoint.from_model import DTYPES_KEY
-from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors
+from adpsgd_node.checkpoint.frozen_file import FROZEN_PREFIX, MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import read_header, read_metadata
-from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run
+from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
 from adpsgd_node.core.assignment.order_seed import NO_SEED
@@ -96,8 +96,36 @@ class Restorer:
         self._candidates = list(self._store.usable(self._run_id, refused.append))
         whole = {checkpoint.path for checkpoint in self._candidates}
         self._without_trainer = [one for one in self._store.models(self._run_id) if one.path not in whole]
+        refused += self._prefer_whole()
         for error in refused:
             self._refuse(error)
+
+    def _prefer_whole(self) -> list[CheckpointError]:
+        """Skip checkpoints with a damaged further file if an earlier one is whole; return what is damaged.
+
+        Without such a file, the node would not know which samples are trained, or which values are frozen. The
+        checkpoint of a finished run is never skipped, as nothing is left to train from it.
+        """
+        damaged: list[CheckpointError] = []
+        for checkpoint in self._candidates:
+            if (
+                checkpoint.manifest.reason == "finish"
+                or checkpoint.manifest.schema != self._candidates[0].manifest.schema
+            ):
+                break
+            try:
+                checkpoint.verify_extra_files()
+            except CheckpointError as error:
+                damaged.append(error)
+                continue
+            # The skipped ones come last, in case the model of the whole one turns out to be damaged.
+            self._candidates = [*self._candidates[len(damaged) :], *self._candidates[: len(damaged)]]
+            return damaged
+        return []
+
+    def run_record(self) -> RunRecord | None:
+        """Return the newest sound copy of the run's record in a checkpoint; None if there is none."""
+        return self._store.run_record(self._run_id)
 
     def written(self, checkpoint: Checkpoint, removed: list[Path]) -> None:
         """Add a new checkpoint, and forget those that were removed."""
@@ -234,8 +262,11 @@ class Restorer:
             rest = newest.decode_extra(REST_FILE, MAX_REST_FILE_BYTES, FrozenTensors.decode)
             files = () if rest is None else rest.files
         except CheckpointError as error:
-            self._warn_of_frozen(error)
-            return []
+            # The names differ only in a growing number, so they give the order, too.
+            present = sorted(newest.path.glob(f"{FROZEN_PREFIX}*"), key=lambda path: (len(path.name), path.name))
+            if not present:
+                self._warn_of_frozen(error)
+            return present
         found = [newest.path / name for name in files if (newest.path / name).exists()]
         if len(found) < len(files):
             self._warn_of_frozen(f"{newest.path} was written before the file with these parameters")

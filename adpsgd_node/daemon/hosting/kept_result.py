@@ -187,18 +187,33 @@ class KeptResult:
         restore_counters(Origin(checkpoint=checkpoint), node.run_progress(), None)
         node.run_progress().hear(restorer.counters(checkpoint).progress)
         node.run_store.subtract_lost()
-        choice, path, progress = node.run.state.choice, node.session.best_models.path, node.run_progress()
-        stored = await in_thread(partial(read_best, path, node.run_id))
-        is_best = choice is not None and stored is not None and stored.key in choice.keys
+        progress, best = node.run_progress(), await in_thread(self._chosen_model)
         node.training.has_model = True
         node.session.finish.agreed = Agreed(
             consensus_distance=0.0,
             steps_total=progress.totals().steps,
             samples_total=progress.totals().samples,
             members=1,
-            best=str(path.absolute()) if is_best else "",
+            best=best,
             had=node.run.state.had,
         )
+
+    def _chosen_model(self) -> str:
+        """Return the file of the best model if the run has ended with one, else nothing. Raises `CheckpointError`."""
+        node = self._node
+        choice, path = node.run.state.choice, node.session.best_models.path
+        if choice is None or not choice.best:
+            return ""
+        stored = read_best(path, node.run_id)
+        if stored is not None and stored.key in choice.keys:
+            return str(path.absolute())
+        final = node.config.folder / MODEL_FILE  # a copy of the best model, which the checkpoint's is not
+        if not final.exists():
+            raise CheckpointError(
+                f"the run is finished, but {path} is missing or has another model, so the script cannot run again with "
+                f"the run's best model. Copy that file from another node, or use {written_path(final)}"
+            )
+        return str(final.absolute())
 
     async def hand_over(self, model_buffer: ModelBuffer) -> Agreed | None:
         """Put the result into the model buffer of a script that waits in `finish`.

@@ -11,6 +11,7 @@ the node is gone, but its folder is beside another node's, that node copies the 
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import shutil
 from collections.abc import Callable, Sequence
@@ -86,6 +87,8 @@ class BestModels:
         """The evaluation in that file, as last read."""
         self._unusable: set[Path] = set()
         """The files of other folders that this node has failed to copy."""
+        self._damaged: set[Path] = set()
+        """Those that it has reported as damaged. Their nodes may still replace them."""
         self._run_id = run_id
         self._transport = transport
         self._run = run
@@ -168,6 +171,10 @@ class BestModels:
         state = self._run.state
         siblings = find_siblings(self.path.parent, self._run_id, state)
         paths = [sibling.path / name for sibling in siblings for name in (BEST_FILE, PEER_BEST_FILE)]
+        for path in set(paths) - self._damaged:
+            if os.path.exists(path) and not evaluator_of(path):
+                self._damaged.add(path)
+                self._log.warning(f"this node cannot use {path}, the best model of another node: the file is damaged")
         found = [(best, path) for path in paths if (best := read_best(path, self._run_id)) is not None]
         return sorted(((best, path) for best, path in found if best_of([best], since=state.best_since)), reverse=True)
 
@@ -221,7 +228,10 @@ class BestModels:
             # A node of an earlier release cannot copy the model of an outbound-only node, and chooses another one.
             relayed = all(each.relays_results for each in holders)
             givers = {each.name for each in holders if relayed or not each.outbound_only}
-            available = [best for best in state.best if best.node in givers]  # the best first
+            # The run's state still names an evaluation of this node whose file is lost, so the files count instead.
+            own = self._own().name
+            known = [*(best for best in state.best if best.node != own), *(best for best in kept if best.node == own)]
+            available = [best for best in best_of(known) if best.node in givers]  # the best first
             # Each node with a better evaluation gets `patience_s` to choose first. A node without any comes last.
             better = next((index for index, best in enumerate(available) if best in kept), len(available))
             if loop_time() - began < better * self._patience_s:
@@ -374,7 +384,7 @@ class BestModels:
         try:
             await fetch_file(self._transport, call_address(peer), request, part, _most_bytes(tensors))
             if await in_thread(lambda: read_best(part, self._run_id)) != best:
-                failure = f"{peer.name} sent another model"
+                failure = f"{peer.name} sent another model, or a damaged file"
             elif why := await in_thread(lambda: why_unfit(part, tensors)):
                 failure = f"{peer.name} sent a model that this node refuses, as {why}"
             else:

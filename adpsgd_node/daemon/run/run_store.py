@@ -20,13 +20,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, set_damaged_aside, sound_pretrained_files
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run, read_run, write_run
 from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.checkpoint.stored_model import files_of, is_index, written_path
+from adpsgd_node.checkpoint.stored_model import files_of, is_index, read_metadata, written_path
 from adpsgd_node.checkpoint.stored_progress import totals_of
 from adpsgd_node.core.gain.rule import Gain
 from adpsgd_node.core.joining.adoption import RunProgress
@@ -50,6 +51,7 @@ from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, ConfigError, NothingLeftError, RunFinishedError, TrainerError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.text import join_names
 
 NOTE_AGAIN_S = 10.0
 """Seconds after which the run's progress is written again while this node trains. If all nodes are killed, the next
@@ -130,17 +132,17 @@ class RunStore:
     async def open(self) -> None:
         """Read what earlier starts of this node have stored. Call this after the checkpoints' folder was opened.
 
-        A damaged record is reported in the log, and later written again.
+        A damaged record or model is reported in the log, and later written again. Raises `CheckpointError`.
         """
-        found = self._find()
+        found, is_copy = self._find()
         if found is not None and found.run_id == self._record.run_id:
-            self._record = self._written = found
+            self._record, self._written = found, None if is_copy else found
             self._run.note(found.state)
             self._run.asked_before = found.asked
             self._run.left_open = found.open_revision is not None
             self._generation = found.state.generation
             await self._hear_checkpoint()
-        self._check_shards()
+        await self._check_models()
         await self._keep_finished_model(known=found is not None)
         newest = self._context.checkpointing.restorer.newest(None)
         if newest is not None:
@@ -154,10 +156,12 @@ class RunStore:
         checkpoint has. Checkpoints from before the run's last reset are moved aside: the reset may not have known of
         their folder.
         """
-        if (newest := self._context.checkpointing.restorer.newest(None)) is None:
+        restorer = self._context.checkpointing.restorer
+        if (newest := restorer.newest(None)) is None:
             return
         try:
-            record = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+            # A checkpoint that was made from the final model has no record, but those before it have one.
+            record = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run) or restorer.run_record()
         except CheckpointError:  # it is reported when the checkpoint is read
             return
         generation = 0 if record is None else record.state.generation
@@ -166,8 +170,16 @@ class RunStore:
         elif record is not None and generation == self._generation:
             self._run.note(replace(self._run.state, plateau=record.state.plateau))
 
-    def _check_shards(self) -> None:
-        """Warn if the final model is sharded, and one of its files is missing or belongs to another model."""
+    async def _check_models(self) -> None:
+        """Set damaged model files aside, and warn if a file of the final model is missing or is of another model."""
+        for path in await in_thread(lambda: set_damaged_aside(self._context.output, self._record.pretrained_files)):
+            self._log.warning(
+                f"{path} is damaged, so this node has renamed it to {path.name}{DAMAGED_SUFFIX}, and goes on as if the "
+                "file were missing"
+            )
+        if lost := [name for name in self._record.pretrained_files if not (self._context.output / name).exists()]:
+            self._log.warning(f"the final model's folder lacks {join_names(lost)}, which the script has to write again")
+            self._record = replace(self._record, script_is_due=True)
         model = written_path(self._context.output / MODEL_FILE)
         if model is not None and is_index(model):
             try:
@@ -198,21 +210,24 @@ class RunStore:
         # An older model in the folder does not count: it may date from before the run's target was raised.
         self._record = replace(self._record, finished_revision=revision, model_samples=manifest.run_samples)
 
-    def _find(self) -> RunRecord | None:
-        """Read the run's record from the output folder, or from the newest checkpoint if the folder has none."""
-        newest = self._context.checkpointing.restorer.newest(None)
+    def _find(self) -> tuple[RunRecord | None, bool]:
+        """Return the run's record, and whether it is a checkpoint's copy, as the output folder has no sound one."""
+        restorer = self._context.checkpointing.restorer
         try:
-            found = read_run(self._context.output)
-            if found is None and newest is not None:
-                found = newest.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
+            if (found := read_run(self._context.output)) is not None:
+                return found, False
         except CheckpointError as error:
+            copy = restorer.run_record()
+            instead = (
+                "uses the copy in a checkpoint" if copy else "takes the target from other nodes or from its own options"
+            )
             self._log.warning(
-                "cannot read the file in which this node stored the run's target; this node takes the target from "
-                "other nodes or from its own options instead. The run's model and checkpoints can still be used",
+                f"cannot read the file in which this node stored the run's target; this node {instead} instead. The "
+                "run's model and checkpoints can still be used",
                 why=error,
             )
-            return None
-        return found
+            return copy, True
+        return restorer.run_record(), True
 
     async def _keep_finished_model(self, *, known: bool) -> None:
         """Make a checkpoint of the final model if it is newer than every checkpoint, so that the run can be continued.
@@ -803,7 +818,10 @@ class RunStore:
                     cause=error.strerror,
                 )
         finish = Finish(revision, totals.samples, totals.steps, self._context.identity().name, digest, totals.extra)
-        self._record = replace(self._record, script=script, finished_revision=revision, model_samples=samples)
+        pretrained = await in_thread(lambda: sound_pretrained_files(self._context.output))
+        self._record = replace(
+            self._record, script=script, finished_revision=revision, model_samples=samples, pretrained_files=pretrained
+        )
         self._run.note(replace(self._run.state, finish=finish))
         await self.save()
 
@@ -811,9 +829,13 @@ class RunStore:
 def _holds(path: Path, samples: int) -> bool:
     """Return whether the model at `path` exists with all its files, and is not an older one with fewer samples."""
     model = read_finished(path)
-    if model is None:
-        return path.exists() and not is_index(path)
-    return model.run_progress.samples >= samples
+    if model is not None:
+        return model.run_progress.samples >= samples
+    try:
+        read_metadata(path)  # the script may have replaced the model by a save of its own
+    except TrainerError:
+        return False
+    return True
 
 
 def _read_back(model: Path) -> str:

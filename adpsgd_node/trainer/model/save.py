@@ -34,6 +34,7 @@ from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
+from adpsgd_node.system.file_sync import sync_file
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import entries_of
 from adpsgd_node.trainer.model.precision import take_samples
@@ -147,6 +148,8 @@ def write_pretrained_files(model: nn.Module, folder: Path) -> None:
             for path in sorted(Path(aside).iterdir()):
                 # PEFT also writes a model card, which must not replace the README of a project.
                 if path.name != MODEL_FILE and not (path.name == "README.md" and (folder / path.name).exists()):
+                    with path.open("rb") as file:
+                        sync_file(file.fileno())  # or else a power cut may leave the file empty
                     path.replace(folder / path.name)
     except Exception as error:  # a model's own method may raise anything
         warn(

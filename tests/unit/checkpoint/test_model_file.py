@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import zlib
 from pathlib import Path
 
 import ml_dtypes
@@ -35,7 +36,7 @@ def test_the_safetensors_library_reads_what_was_written(tmp_path: Path) -> None:
     path = tmp_path / "model.safetensors"
     write_model(path, TENSORS, METADATA)
     with safe_open(path, framework="np") as file:
-        assert file.metadata() == METADATA
+        assert file.metadata() == {**METADATA, "crc32": f"{zlib.crc32(b''.join(one.data for one in TENSORS)):08x}"}
         assert set(file.keys()) == {tensor.name for tensor in TENSORS}
         assert np.array_equal(file.get_tensor("layer.weight"), WEIGHTS)
         assert np.array_equal(file.get_tensor("double"), WEIGHTS.astype(np.float64))
