@@ -1,4 +1,4 @@
-"""Create a checkpoint from a finished model, to continue a run of an earlier version that wrote no last checkpoint."""
+"""Create a checkpoint from a finished model, to continue a stored run that has no last checkpoint."""
 
 from __future__ import annotations
 

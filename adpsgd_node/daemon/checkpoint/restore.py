@@ -150,8 +150,8 @@ class Restorer:
             return []
         if key not in self._thawed:
             try:
-                # --auto averages some frozen parameters that version 0.3.0 did not. A run of that version must keep
-                # its tensors, for its other nodes: it rejects the script, which then joins with the earlier choice.
+                # A stored run without an order seed must keep its tensors, for its other nodes: it rejects a script
+                # that averages more frozen parameters, which then joins with `auto.choice.choose_as_released`.
                 record = checkpoint.decode_extra(RUN_FILE, MAX_RUN_BYTES, decode_run)
                 may_thaw = self._thaw or (record is not None and record.state.order_seed != NO_SEED)
                 self._thawed[key] = thawed_since(checkpoint, model_buffer.layout) if may_thaw else []

@@ -232,7 +232,7 @@ class RunStore:
     async def _keep_finished_model(self, *, known: bool) -> None:
         """Make a checkpoint of the final model if it is newer than every checkpoint, so that the run can be continued.
 
-        Earlier versions wrote no checkpoint at the end of a run. `known` says whether a record of the run was found. If
+        A stored run may have ended without a last checkpoint. `known` says whether a record of the run was found. If
         none was, the run is also marked as finished.
         """
         model = read_finished(self._context.output / MODEL_FILE)
@@ -512,7 +512,7 @@ class RunStore:
         """Prepare to train, and forget how an earlier training ended.
 
         If the scripts had ended before the run's target, the target gets a new revision. This makes two results of that
-        end obsolete: the choice of the best model, and the finish that nodes of earlier releases announce in this case.
+        end obsolete: the choice of the best model, and a finish that a stored run may have from that end.
         """
         state = self._run.state
         revision = state.target.revision
