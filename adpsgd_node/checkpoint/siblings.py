@@ -39,20 +39,17 @@ def find_siblings(output: Path, run_id: RunId, state: RunState) -> list[Sibling]
     """Return the readable folders beside `output` that hold the same training as a node with this state.
 
     The run's name is not enough: with `--output`, each experiment may be a run named "default". So a folder must also
-    have the run's number of resets, and the time at which the run began. A node that knows no such time accepts only
-    the folders in `runs/RUN`, which belong to the run by their place.
+    have the run's number of resets, and the time at which the run began. A node that has not heard of that time has no
+    siblings.
     """
-    stored = list(_folders_beside(output, run_id))
-    if state.begun_ms:
-        same = [
-            one for one in stored if (one.state.generation, one.state.begun_ms) == (state.generation, state.begun_ms)
-        ]
-    elif output.parent.name == run_id:
-        generation = max([state.generation, *(one.state.generation for one in stored)])
-        same = [one for one in stored if one.state.generation == generation]
-    else:
+    if not state.begun_ms:
         return []
-    return [sibling for sibling in same if not _has_files_from_before_reset(sibling, run_id)]
+    return [
+        sibling
+        for sibling in _folders_beside(output, run_id)
+        if (sibling.state.generation, sibling.state.begun_ms) == (state.generation, state.begun_ms)
+        and not _has_files_from_before_reset(sibling, run_id)
+    ]
 
 
 def _folders_beside(output: Path, run_id: RunId) -> Iterator[Sibling]:

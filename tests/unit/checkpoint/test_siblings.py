@@ -46,13 +46,10 @@ def test_other_runs_starts_and_resets_are_no_siblings(tmp_path: Path) -> None:
     assert names(tmp_path / "own", RunState(begun_ms=5, generation=1)) == ["reset"]
 
 
-def test_a_new_node_trusts_only_the_runs_own_folder_since_the_last_reset(tmp_path: Path) -> None:
-    for parent in (RUN, "experiments"):
-        add_node(tmp_path / parent / "before")
-        add_node(tmp_path / parent / "after", state=RunState(begun_ms=9, generation=1))
-    assert names(tmp_path / RUN / "new", RunState()) == ["after"]
-    assert names(tmp_path / RUN / "new", RunState(generation=2)) == []  # as with --fresh
-    assert names(tmp_path / "experiments" / "new", RunState()) == []
+def test_a_node_that_has_not_heard_of_the_run_has_no_siblings(tmp_path: Path) -> None:
+    add_node(tmp_path / "begun")
+    add_node(tmp_path / "waiting", state=RunState())
+    assert names(tmp_path / "new", RunState()) == []
 
 
 @pytest.mark.parametrize("content", [b"", b'{"run": "defa', b"[]", b"\xff" * 100_000])
