@@ -2,12 +2,19 @@
 
 A value that JSON has stays as it is. Any other becomes an object whose only key names its type. Reading imports
 nothing, and creates only the types in this file, and dataclasses and named tuples that the script has defined.
+
+A script may copy its arguments into its data, as into each row of a history. Any of them may be a secret, and users
+upload the folder with that data. So such a text is stored as a digest, and found again among the arguments. The
+path of an existing file stays as it is, as the script may need that file after its arguments have changed.
 """
 
 from __future__ import annotations
 
 import base64
 import dataclasses
+import functools
+import hashlib
+import os
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
@@ -21,6 +28,10 @@ import torch
 MAX_DEPTH = 16
 ITEM_BYTES = 20
 """What each value counts toward the limit of size, besides its text or array. A float needs about that many."""
+MIN_SECRET_LENGTH = 8
+"""A shorter argument, such as `val`, may equal a text of the script by chance, and is stored as it is."""
+EARLIER_ARGUMENT = "<earlier argument>"
+"""Takes the place of an argument that the restarted script no longer has."""
 
 _NUMBERS = frozenset({type(None), bool, int, float})
 _COLLECTIONS: dict[str, Any] = {one.__name__: one for one in (tuple, set, frozenset)}
@@ -47,6 +58,8 @@ class Encoder:
         """Return the JSON form of a value. Raises `NotPlainError` or `ModelAliasError`."""
         kind = type(value)
         self._use(ITEM_BYTES + (len(value) if kind is str else 0))
+        if kind is str and (digest := _argument_digests(*sys.argv[1:]).get(value)) and not os.path.lexists(value):
+            return {"argument": [digest]}
         if kind in _NUMBERS or kind is str:
             return value
         if depth >= MAX_DEPTH:
@@ -131,6 +144,9 @@ def _build(name: str, parts: list[Any], device: torch.device) -> Any:
             return deque(items, limit)
         case "namespace", items:
             return SimpleNamespace(**items)
+        case "argument", digest:
+            arguments = _argument_digests(*sys.argv[1:])
+            return next((text for text in arguments if arguments[text] == digest), EARLIER_ARGUMENT)
         case "path", text:
             return Path(text)
         case "numpy", dtype, shape, text:
@@ -151,6 +167,17 @@ def _build(name: str, parts: list[Any], device: torch.device) -> Any:
                 object.__setattr__(record, field, value)
             return record
     raise ValueError(f"a stored {name} cannot be read")
+
+
+@functools.lru_cache(maxsize=1)
+def _argument_digests(*words: object) -> dict[str, str]:
+    """Return a digest for each value among a script's arguments."""
+    values = {value for word in map(str, words) for value in (word, word.partition("=")[2])}
+    return {
+        value: hashlib.blake2b(os.fsencode(value), digest_size=8).hexdigest()
+        for value in values
+        if len(value) >= MIN_SECRET_LENGTH
+    }
 
 
 def _text(array: Any) -> str:

@@ -50,3 +50,14 @@ def test_large_endless_and_foreign_values_are_refused() -> None:
 def test_a_damaged_value_raises_a_value_error(stored) -> None:
     with pytest.raises(ValueError, match=r"stored|unpack"):
         decode(stored, CPU)
+
+
+def test_an_argument_in_the_scripts_data_is_not_stored_but_comes_back(monkeypatch, tmp_path) -> None:
+    row = {"db": "pg://me:secret@db?a=b", "token": "a-secret", "resume": str(tmp_path), "split": "val"}
+    words = ["train.py", f"--db={row['db']}", "--resume", row["resume"], "--split", "val", "a-secret"]
+    monkeypatch.setattr("sys.argv", words)
+    stored = json.dumps(Encoder(1 << 20).encode([row]))
+    assert "secret" not in stored
+    assert decode(json.loads(stored), torch.device("cpu")) == [row]
+    monkeypatch.setattr("sys.argv", words[:2])
+    assert decode(json.loads(stored), torch.device("cpu")) == [row | {"token": "<earlier argument>"}]

@@ -42,7 +42,7 @@ def test_on_loopback_only_this_machine_is_invited_and_told_what_to_give_for_othe
     keyed, _ = invitation(composed(insecure="yes"), HERE, SCRIPT)
     assert keyed.endswith("to add other machines, start this node again with --listen 0.0.0.0:7400")
     expected = ["adpsgd-node", "up", "--name", "vm-2", "--seeds", HERE, "--listen", "127.0.0.1:0"]
-    assert command_of(composed(), HERE) == [*expected, *SCRIPT]
+    assert command_of(composed(), HERE) == [*expected, "my train.py", "<arguments>"]
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_on_loopback_only_this_machine_is_invited_and_told_what_to_give_for_othe
 )
 def test_what_all_nodes_must_have_in_common_comes_with_the_command(shared: dict[str, str]) -> None:
     config = composed(**shared)
-    words = command_of(config, THERE)[2 : -len(SCRIPT)]
+    words = command_of(config, THERE)[2:-2]
     given: dict[str, object] = {}
     while words:
         name = words.pop(0).removeprefix("--").replace("-", "_")
