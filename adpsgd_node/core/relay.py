@@ -49,7 +49,7 @@ def callees(live: Collection[Member]) -> frozenset[str]:
     """Return the names of the outbound-only members that other such members can call through a relay."""
     if not any(map(_may_relay, live)):
         return frozenset()
-    return frozenset(member.name for member in live if member.outbound_only and member.relays)
+    return frozenset(member.name for member in live if member.outbound_only)
 
 
 def lacks_callable_holders(live: Iterable[Member]) -> bool:
@@ -73,7 +73,8 @@ class RelayChoice:
         Those that are leaving the run come last: they relay only their own calls.
         """
         self._paused_until = {name: until for name, until in self._paused_until.items() if until > now}
-        able = {member.name: member for member in live if _can_relay(member) and member.name not in self._paused_until}
+        dialable = (member for member in live if not member.outbound_only)
+        able = {member.name: member for member in dialable if member.name not in self._paused_until}
         staying = [name for name, member in able.items() if _may_relay(member)]
         leaving = able.keys() - staying
         return [able[name] for names in (staying, leaving) for name in monitors_of(callee, names)]
@@ -95,12 +96,8 @@ def next_relay(relays: Sequence[Member], last: Member | None) -> Member | None:
     return relays[(names.index(last.name) + 1) % len(relays)]
 
 
-def _can_relay(member: Member) -> bool:
-    return member.relays and not member.outbound_only
-
-
 def _may_relay(member: Member) -> bool:
-    return _can_relay(member) and member.phase is not Phase.DRAINING
+    return not member.outbound_only and member.phase is not Phase.DRAINING
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,10 +41,6 @@ _MEMBER = form(
     suspected_by=unsent(""),
     compared=unsent(b""),
     votes_end=unsent(0),
-    relays=unsent(False),
-    relays_results=unsent(False),
-    has_ceiling=unsent(False),
-    agrees_on_epochs=unsent(False),
 )
 
 _WITHIN = only("timeout_s", TIMEOUT)

@@ -106,9 +106,7 @@ class DonorGroup:
         model_buffer = SharedModelBuffer.create(layout or self.layout)
         model_buffer.live[:] = self._values.standard_normal(len(model_buffer.live)).astype(np.float32)
         metrics = Metrics(version="test")
-        member = Member(
-            identity, address, 0, MemberState.ALIVE, Phase.TRAINING, outbound_only, relays=True, relays_results=True
-        )
+        member = Member(identity, address, 0, MemberState.ALIVE, Phase.TRAINING, outbound_only)
         donor = Donor(
             identity,
             RUN,

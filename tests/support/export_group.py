@@ -85,7 +85,6 @@ class ExportGroup:
         """
         node = await self._cluster.add(name, self.network.transport(Address(f"{name}:1")))
         member = Member(node.id, Address(f"{name}:2"), 0, MemberState.ALIVE, Phase.TRAINING, outbound_only)
-        member = replace(member, relays=True, relays_results=True)
         training = TrainerView(CHUNK_BYTES)
         training.model_buffer, training.has_model = node.model_buffer, True
         exporting: ExportingNode

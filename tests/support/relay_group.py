@@ -23,10 +23,8 @@ __all__ = ["Behind", "RelayGroup"]
 RUN = RunId("test")
 
 
-def member(name: str, *, outbound_only: bool = False, relays: bool = True, phase: Phase = Phase.TRAINING) -> Member:
-    return Member(
-        NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, phase, outbound_only=outbound_only, relays=relays
-    )
+def member(name: str, *, outbound_only: bool = False, phase: Phase = Phase.TRAINING) -> Member:
+    return Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, phase, outbound_only=outbound_only)
 
 
 class Behind:

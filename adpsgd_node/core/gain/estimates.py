@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from adpsgd_node.core.gain.instability import (
     ADAPTATION_PER_EXCHANGE,
+    MAX_GAIN,
     NOISE_VARIANCE,
     Ceiling,
     Oscillation,
@@ -183,7 +184,7 @@ class Estimates:
             trust=self.trust.value,
             divisor=divisor,
             noise=self.noise,
-            ceiling=min(self.ceiling.most, divisor * self.ceiling.warm),
+            ceiling=min(MAX_GAIN, divisor * self.ceiling.warm),
             above_safe=1.0,
         )
         run = self.steps_alone * divisor / plain.speed_up or self.steps

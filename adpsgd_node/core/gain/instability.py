@@ -147,8 +147,6 @@ class Ceiling:
     """The largest gain that one node's own steps allow. Nothing that a peer reports can raise it."""
 
     def __init__(self, first: float = 1.0) -> None:
-        self.most = MAX_GAIN
-        """What the versions of the run's nodes allow."""
         self.reach = 0.0
         """The mean `Stride.reach` of a single step; 0 before the first."""
         self.warm = first
@@ -168,4 +166,4 @@ class Ceiling:
         """Return the ceiling for so many steps between two exchanges, each with 1 / `divisor` of the micro-batches."""
         # Noise adds up as a random walk. At a gain of the root of k, a divided step has the noise of a whole one.
         drift = self.reach * math.sqrt(max(1.0, interval_steps))
-        return min(self.most, math.sqrt(divisor) * (1 + added / drift)) if drift else self.most
+        return min(MAX_GAIN, math.sqrt(divisor) * (1 + added / drift)) if drift else MAX_GAIN

@@ -134,13 +134,10 @@ def decide(own: Asker, offers: Sequence[Offer], silent: Sequence[NodeId], rng: r
     if holders:
         return _choose_newest_checkpoint(own, holders)
     if own.out_of_reach:  # starting over would average a new model with theirs, and lose what they have learned
-        member = min(own.out_of_reach, key=lambda member: (member.relays, member.id))
-        fix = (
-            "check its network connection" if member.relays else "install the same version of adpsgd-node on both nodes"
-        )
+        member = min(own.out_of_reach, key=lambda member: member.id)
         why = (
-            f"{member.name} has the model, but cannot be called (--outbound-only); {fix}, or restart {member.name} to "
-            "start over"
+            f"{member.name} has the model, but cannot be called (--outbound-only); check its network connection, or "
+            f"restart {member.name} to start over"
         )
         return Wait(member.name, why)
     joining = [offer.node for offer in offers if offer.phase is Phase.JOINING]

@@ -61,15 +61,6 @@ class Member:
 
     `daemon.finishing.early_end.vote_for_revision` computes the value.
     """
-    relays: bool = False
-    """Whether it knows relayed calls (`core.relay`): it takes such calls if nobody can call it, else it passes them on.
-    """
-    relays_results: bool = False
-    """Whether it also uses relayed calls for the best model and for exports."""
-    has_ceiling: bool = False
-    """Whether its version lets the gain rise as far as its own steps allow, and not only to a fixed limit."""
-    agrees_on_epochs: bool = False
-    """Whether its version knows the agreement on an epoch's model (`core.epoch_agreement`)."""
 
     @property
     def name(self) -> str:
@@ -79,11 +70,6 @@ class Member:
     def live(self) -> bool:
         """Whether it still takes part. A suspect does until its time to refute is over."""
         return self.state in (MemberState.ALIVE, MemberState.SUSPECT)
-
-    @property
-    def chooses_interval(self) -> bool:
-        """Whether it can choose the interval of exchanges. The same versions set `relays_results`."""
-        return self.relays_results
 
     def __str__(self) -> str:
         by = f" by {self.suspected_by}" if self.suspected_by else ""
@@ -95,19 +81,10 @@ def supersedes(claim: Member, known: Member) -> bool:
 
     A later boot wins over an earlier one. Within a boot the higher incarnation wins, and within an incarnation ALIVE <
     SUSPECT < DEAD < LEFT. This is a total order, so all nodes reach the same belief in whatever order they hear the
-    claims. A member that was declared dead comes back by raising its incarnation. Earlier versions of this program pass
-    a member on without its latest fields, so the same claim with them replaces one without.
+    claims. A member that was declared dead comes back by raising its incarnation.
     """
     if claim.id.boot != known.id.boot:
         return claim.id.boot > known.id.boot
     if claim.incarnation != known.incarnation:
         return claim.incarnation > known.incarnation
-    if claim.state is MemberState.ALIVE is known.state:
-        return _latest_fields(claim) > _latest_fields(known)
     return claim.state > known.state
-
-
-def _latest_fields(member: Member) -> tuple[bytes, int, tuple[bool, ...]]:
-    """Return the fields that earlier versions do not know."""
-    abilities = member.relays, member.relays_results, member.has_ceiling, member.agrees_on_epochs
-    return member.compared, member.votes_end, abilities

@@ -57,8 +57,8 @@ class Packet:
     run: RunState = NOTHING_KNOWN
     report: SelfReport | None = None
     """The source's report about itself."""
-    ack_in_response: bool = False
-    """For a ping: whether the ack may come with the response to the call that carries it, which saves a call."""
+    call_back: bool = False
+    """For a ping: the ack must come by a call, and not with the response. That shows whether peers can connect."""
 
     @property
     def version(self) -> str:

@@ -85,10 +85,6 @@ class Roster:
             state=MemberState.ALIVE,
             phase=Phase.JOINING,
             outbound_only=identity.outbound_only,
-            relays=True,
-            relays_results=True,
-            has_ceiling=True,
-            agrees_on_epochs=True,
         )
         self.report: SelfReport | None = None
         """What this node reports about itself to people."""

@@ -103,7 +103,7 @@ class Rounds:
 
     def _is_able(self, member: Member) -> bool:
         is_sound = member.state is MemberState.ALIVE and not self._context.engine.quarantine_of(member.id)
-        return member.agrees_on_epochs and member.phase in HOLDING and is_sound
+        return member.phase in HOLDING and is_sound
 
     def pass_changed(self, number: int, schema: bytes) -> None:
         """Announce the round of the script's pass. This also ends a round that is under way."""

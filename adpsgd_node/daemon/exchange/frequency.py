@@ -40,13 +40,8 @@ class Frequency:
 
     @property
     def chosen(self) -> bool:
-        """Whether the node chooses the interval.
-
-        Without the gain, nothing would make up for a longer one. A node of an earlier version starts an exchange in
-        each step in any case, and its gain was not tried with fewer bits on a fast link.
-        """
-        meter = self._meter
-        return self._asked is None and meter is not None and meter.in_use and meter.all_choose_interval
+        """Whether the node chooses the interval. Without the gain, nothing would make up for a longer one."""
+        return self._asked is None and self._meter is not None and self._meter.in_use
 
     @property
     def exchanges_per_step(self) -> float:

@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 
 from adpsgd_node.core.gain.controller import Controller
-from adpsgd_node.core.gain.instability import MAX_GAIN, SAFE_GAIN
 from adpsgd_node.core.gain.rule import Gain
 from adpsgd_node.core.gain.signal import GainSignal, Mode
 from adpsgd_node.core.membership.member import HOLDING
@@ -23,8 +22,6 @@ class GainMeter:
     def __init__(self, run: Run, swim: Swim, own_change: Callable[[], OwnChange | None]) -> None:
         """`own_change` returns the model's `OwnChange`, or None before the node has a model."""
         self.controller = Controller(swim.self_member.id, swim.progress)
-        self.all_choose_interval = True
-        """Whether all nodes with the model could choose the interval of exchanges when they were last counted."""
         self._run, self._swim, self._own_change = run, swim, own_change
         self._gain: Gain | None = None
 
@@ -47,8 +44,6 @@ class GainMeter:
         controller, now = self.controller, asyncio.get_running_loop().time()
         if self.in_use and controller.count_is_due(now):
             holders = [member for member in self._swim.live() if member.phase in HOLDING]
-            self.all_choose_interval = all(member.chooses_interval for member in holders)
-            controller.estimates.ceiling.most = MAX_GAIN if all(member.has_ceiling for member in holders) else SAFE_GAIN
             controller.target_samples = self._run.target_samples
             reference_batch = self._run.state.reference_batch
             controller.count(now, [member.id for member in holders], reference_batch, divides=self.divides)

@@ -229,7 +229,7 @@ class _Search:
                 known.append(standing)
             newest = max((each.samples for each in known if each is not None), default=0)
             more, unanswered = await self._ask_through_relays(members, newest)
-            if (to_beat := self._samples_to_beat(offers, reachable, standing)) is not None:
+            if (to_beat := self._samples_to_beat(offers, standing)) is not None:
                 ahead = standing is not None and standing.samples > to_beat
                 newer, undecided = await self._ask_for_newer_checkpoints(members, to_beat)
                 more, unanswered = [*more, *newer], [*unanswered, *undecided]
@@ -291,7 +291,7 @@ class _Search:
         model has seen fewer samples than `newest`, the samples in the newest checkpoint from which a node may start.
         """
         now = self._loop.time()
-        holders = [m for m in members if m.outbound_only and m.relays and m.phase in HOLDING]
+        holders = [m for m in members if m.outbound_only and m.phase in HOLDING]
         self._first_asked = {member.id: self._first_asked.get(member.id, now) for member in holders}
         asked = self._adopter.rng.sample(holders, min(MAX_ASKED_THROUGH_RELAYS, len(holders)))
         offers, silent = await self._adopter.peer_offers.ask(asked, self._model_buffer.layout)
@@ -306,23 +306,18 @@ class _Search:
         ready = 1 + sum(member.phase is Phase.INITIALIZING or member.phase in HOLDING for member in members)
         return max(0, self._adopter.wait_for_nodes - ready)
 
-    def _samples_to_beat(
-        self, offers: Sequence[Offer], reachable: Sequence[Member], checkpoint: RunProgress | None
-    ) -> int | None:
+    def _samples_to_beat(self, offers: Sequence[Offer], checkpoint: RunProgress | None) -> int | None:
         """Return the samples that an outbound-only node's checkpoint must exceed for that node to start the run.
 
-        These are the samples in the newest checkpoint of the nodes that can be called. Returns None if there is no
-        point in asking: no newer checkpoint was announced, or some member does not support relays, so that an
-        outbound-only node could not pass its model on to all nodes.
-
-        `reachable` are the members that can be called, `offers` their answers, and `checkpoint` is this node's own.
+        These are the samples in the newest checkpoint of the nodes that can be called. Returns None if no newer
+        checkpoint was announced. `offers` are the answers of these nodes, and `checkpoint` is this node's own.
         """
         known = [offer.checkpoint.samples for offer in offers if offer.checkpoint is not None]
         if checkpoint is not None and not self._adopter.outbound_only:
             known.append(checkpoint.samples)
         samples = max(known, default=0)
         announced = self._adopter.trained_elsewhere().newest_checkpoint.samples
-        return samples if announced > samples and all(member.relays for member in reachable) else None
+        return samples if announced > samples else None
 
     async def _ask_for_newer_checkpoints(
         self, members: Sequence[Member], to_beat: int
@@ -330,9 +325,8 @@ class _Search:
         """Ask the outbound-only members that are starting too for their checkpoints.
 
         Returns the offers with more than `to_beat` samples, and the silent members that are still worth waiting for.
-        Members of release 0.3.0 or earlier never answer, and never start the run, so the wait is limited.
         """
-        starting = [m for m in members if m.outbound_only and m.relays and m.phase in STARTING]
+        starting = [m for m in members if m.outbound_only and m.phase in STARTING]
         first_asked, now = self._first_asked_for_checkpoint, self._loop.time()
         first_asked = self._first_asked_for_checkpoint = {m.id: first_asked.get(m.id, now) for m in starting}
         offers, silent = await self._adopter.peer_offers.ask(starting, self._model_buffer.layout)
@@ -361,18 +355,12 @@ class _Search:
         if not own.out_of_reach:
             return
         behind = sorted(member.name for member in own.out_of_reach if member.id in self._behind)
-        old = sorted(member.name for member in own.out_of_reach if not member.relays)
-        silent = sorted({member.name for member in own.out_of_reach} - {*behind, *old})
+        silent = sorted({member.name for member in own.out_of_reach} - set(behind))
         reasons = []
         if behind:
             reasons.append(f"the model of {join_names(behind)} has seen fewer samples")
         if silent:
             reasons.append(f"this node cannot reach {join_names(silent)} (--outbound-only)")
-        if old:
-            reasons.append(
-                f"this node cannot call {join_names(old)} (--outbound-only) to copy the model: install the same "
-                "version of adpsgd-node on all nodes"
-            )
         self._log.warning(
             f"this node starts from its own checkpoint, although other nodes have the run's model: {'; '.join(reasons)}"
             ". The next exchanges average both models, which may lose part of the training"

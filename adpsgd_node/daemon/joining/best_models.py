@@ -225,9 +225,7 @@ class BestModels:
             if state.choice is not None and state.choice.revision >= revision:
                 return self._follow(state.choice)
             holders = [each for each in (self._own(), *self._peers()) if each.phase in HOLDING]
-            # A node of an earlier release cannot copy the model of an outbound-only node, and chooses another one.
-            relayed = all(each.relays_results for each in holders)
-            givers = {each.name for each in holders if relayed or not each.outbound_only}
+            givers = {each.name for each in holders}
             # The run's state still names an evaluation of this node whose file is lost, so the files count instead.
             own = self._own().name
             known = [*(best for best in state.best if best.node != own), *(best for best in kept if best.node == own)]
@@ -317,7 +315,6 @@ class BestModels:
         give_up_at, limit_at = loop_time() + self._patience_s, loop_time() + BEST_LIMIT_S
         while True:
             holders = [peer for peer in self._peers() if peer.phase in HOLDING]
-            holders = [peer for peer in holders if peer.relays_results or not peer.outbound_only]
             asked = self._rng.sample(holders, min(MAX_ASKED, len(holders)))
             asked = [peer for peer in holders if peer.name == best.node] + [p for p in asked if p.name != best.node]
             asked.sort(key=lambda peer: peer.outbound_only)

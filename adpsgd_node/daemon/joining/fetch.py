@@ -351,7 +351,7 @@ class FrozenFetcher:
     def _holders(self) -> list[Member]:
         """Return the peers with the model that can be called directly; if there are none, those behind a relay."""
         holders = [peer for peer in self._peers() if peer.phase in HOLDING]
-        return [peer for peer in holders if not peer.outbound_only] or [peer for peer in holders if peer.relays]
+        return [peer for peer in holders if not peer.outbound_only] or holders
 
     async def _fetch(
         self,

@@ -74,14 +74,11 @@ class MomentsFetcher:
             else:
                 self._log.info("copied the second moments of another node's optimizer", donor=peer.id)
                 return ""
-        return "no node of this version that trains has made more steps"
+        return "no node that trains has made more steps"
 
     def _most_trained(self) -> Member | None:
-        """Return the training peer with the most steps, if it has made more than this node.
-
-        Versions that do not choose the interval of exchanges would take the request for one for the model.
-        """
+        """Return the training peer with the most steps, if it has made more than this node."""
         swim = self._swim
-        peers = [member for member in swim.live() if member.phase is Phase.TRAINING and member.chooses_interval]
+        peers = [member for member in swim.live() if member.phase is Phase.TRAINING]
         most = max((swim.self_member, *peers), key=lambda member: swim.progress.of(member.id).steps)
         return None if most.id == swim.self_member.id else most

@@ -350,10 +350,9 @@ class Drain:
     def _callable_names(self) -> frozenset[str]:
         """Return the names of the members that this node can call, directly or through a relay."""
         peers = self._context.peers()
-        direct = frozenset(member.name for member in peers if not member.outbound_only)
         if self._node.outbound_only:  # it needs another node's relay, and one that stays
-            return direct | callees(peers)
-        return direct | {member.name for member in peers if member.relays}
+            return callees(peers) | {member.name for member in peers if not member.outbound_only}
+        return frozenset(member.name for member in peers)
 
     def _peers(self, unfit: set[NodeId]) -> list[Member]:
         """Return the members that may average with this node: those that can be called first, then its neighbors."""

@@ -282,7 +282,7 @@ class MembershipIo:
         if packet.protocol == PROTOCOL_VERSION:
             self.unanswered_pings = 0
         acks: list[Packet] = []
-        self._acks = {packet.source.id: acks} if packet.ack_in_response else {}
+        self._acks = {packet.source.id: acks} if isinstance(packet.body, Ping) and not packet.call_back else {}
         try:
             self._driver.post(PacketReceived(packet))
         finally:
@@ -448,8 +448,8 @@ class MembershipIo:
     async def _deliver(self, effect: SendPacket) -> None:
         """Send a packet, and process those in the answer: its ack, or all that wait for an outbound-only node."""
         address, packet, began = effect.address, effect.packet, self._now()
-        if isinstance(packet.body, Ping) and self.unanswered_pings < CALL_BACK_AFTER_PINGS:
-            packet = replace(packet, ack_in_response=True)
+        if isinstance(packet.body, Ping) and self.unanswered_pings >= CALL_BACK_AFTER_PINGS:
+            packet = replace(packet, call_back=True)
         try:
             timeout_s = max(PACKET_TIMEOUT_S, self.swim.packet_timeout_s)
             answer = await self._transport.call(address, Method.DELIVER, encode_packet(packet), timeout_s=timeout_s)

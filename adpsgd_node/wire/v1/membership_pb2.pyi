@@ -74,7 +74,7 @@ REFUSAL_REASON_FULL: RefusalReason
 REFUSAL_REASON_SCHEMA: RefusalReason
 
 class Member(_message.Message):
-    __slots__ = ("name", "boot", "address", "incarnation", "state", "phase", "outbound_only", "suspected_by", "failed", "compared", "votes_end", "relays", "relays_results", "has_ceiling", "agrees_on_epochs")
+    __slots__ = ("name", "boot", "address", "incarnation", "state", "phase", "outbound_only", "suspected_by", "failed", "compared", "votes_end")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BOOT_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -86,10 +86,6 @@ class Member(_message.Message):
     FAILED_FIELD_NUMBER: _ClassVar[int]
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     VOTES_END_FIELD_NUMBER: _ClassVar[int]
-    RELAYS_FIELD_NUMBER: _ClassVar[int]
-    RELAYS_RESULTS_FIELD_NUMBER: _ClassVar[int]
-    HAS_CEILING_FIELD_NUMBER: _ClassVar[int]
-    AGREES_ON_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     name: str
     boot: int
     address: str
@@ -101,11 +97,7 @@ class Member(_message.Message):
     failed: bool
     compared: bytes
     votes_end: int
-    relays: bool
-    relays_results: bool
-    has_ceiling: bool
-    agrees_on_epochs: bool
-    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., phase: _Optional[_Union[Phase, str]] = ..., outbound_only: bool = ..., suspected_by: _Optional[str] = ..., failed: bool = ..., compared: _Optional[bytes] = ..., votes_end: _Optional[int] = ..., relays: bool = ..., relays_results: bool = ..., has_ceiling: bool = ..., agrees_on_epochs: bool = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., boot: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., state: _Optional[_Union[MemberState, str]] = ..., phase: _Optional[_Union[Phase, str]] = ..., outbound_only: bool = ..., suspected_by: _Optional[str] = ..., failed: bool = ..., compared: _Optional[bytes] = ..., votes_end: _Optional[int] = ...) -> None: ...
 
 class ProgressEntry(_message.Message):
     __slots__ = ("name", "boot", "steps", "samples", "extra", "exchanges")
@@ -326,7 +318,7 @@ class RateSpan(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., low: _Optional[float] = ..., high: _Optional[float] = ...) -> None: ...
 
 class Packet(_message.Message):
-    __slots__ = ("protocol", "run_id", "source", "updates", "progress", "ping", "ack", "ping_request", "run", "report", "ack_in_response")
+    __slots__ = ("protocol", "run_id", "source", "updates", "progress", "ping", "ack", "ping_request", "run", "report", "call_back")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
@@ -337,7 +329,7 @@ class Packet(_message.Message):
     PING_REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
-    ACK_IN_RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    CALL_BACK_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     source: Member
@@ -348,8 +340,8 @@ class Packet(_message.Message):
     ping_request: PingRequest
     run: RunState
     report: SelfReport
-    ack_in_response: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., updates: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ping_request: _Optional[_Union[PingRequest, _Mapping]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., report: _Optional[_Union[SelfReport, _Mapping]] = ..., ack_in_response: bool = ...) -> None: ...
+    call_back: bool
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[Member, _Mapping]] = ..., updates: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., progress: _Optional[_Iterable[_Union[ProgressEntry, _Mapping]]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., ping_request: _Optional[_Union[PingRequest, _Mapping]] = ..., run: _Optional[_Union[RunState, _Mapping]] = ..., report: _Optional[_Union[SelfReport, _Mapping]] = ..., call_back: bool = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "detail")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.gain.controller import Controller
-from adpsgd_node.core.gain.instability import SAFE_GAIN, Stride
+from adpsgd_node.core.gain.instability import Stride
 from adpsgd_node.core.gain.rule import Gain, RuledOut
 from adpsgd_node.core.gain.smoothing import Lengths, smoothed
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
@@ -68,12 +68,6 @@ def test_one_exchange_without_gradients_does_not_end_the_smoothing():
     controller = controller_after(500)
     controller.estimates.compared(0.06, 1)
     assert controller.gain().smoothing > 2
-
-
-def test_smoothing_keeps_to_the_gain_that_earlier_releases_allow():
-    controller = controller_after(500)
-    controller.estimates.ceiling.most = SAFE_GAIN
-    assert controller.gain().factor == SAFE_GAIN
 
 
 @pytest.mark.parametrize("run", [1500, 3000, 30_000])

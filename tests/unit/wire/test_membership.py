@@ -105,9 +105,6 @@ LARGEST = Member(
     outbound_only=True,
     suspected_by=LONGEST_NAME,
     compared=bytes(COMPARED_BYTES),
-    relays=True,
-    relays_results=True,
-    has_ceiling=True,
 )
 LARGEST_REPORT = SelfReport(
     version="v" * wire.MAX_LINE_BYTES,

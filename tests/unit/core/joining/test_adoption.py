@@ -3,7 +3,6 @@ from __future__ import annotations
 import random
 from typing import Any
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -109,12 +108,10 @@ def test_outbound_only_node_begins_no_run_while_another_lives_but_adopts_and_beg
     assert (decision(DONOR, outbound_only=True), decision(outbound_only=True)) == (ADOPTS, BEGINS)
 
 
-@pytest.mark.parametrize("relays", [False, True])
-def test_run_is_not_begun_anew_while_one_that_nobody_can_call_holds_its_model(relays: bool) -> None:
-    hidden = (Member(NodeId("h", 1), Address("h:1"), 0, MemberState.ALIVE, Phase.TRAINING, True, relays=relays),)
+def test_run_is_not_begun_anew_while_one_that_nobody_can_call_holds_its_model() -> None:
+    hidden = (Member(NodeId("h", 1), Address("h:1"), 0, MemberState.ALIVE, Phase.TRAINING, True),)
     wait = decide(Asker(node=OWN, out_of_reach=hidden), [], (), RNG)
     assert wait.whom == "h"
-    assert ("same version" in wait.why) is not relays, "with relays it is of this version"
     assert (decision(DONOR, out_of_reach=hidden), decision(out_of_reach=hidden, checkpoint=OLD)) == (ADOPTS, RESUMES)
 
 

@@ -35,12 +35,6 @@ def test_precedence_is_a_total_order_by_boot_then_incarnation_then_state() -> No
         assert not supersedes(earlier, later)
 
 
-def test_record_that_an_earlier_version_has_passed_on_does_not_hide_fields_that_it_does_not_know() -> None:
-    whole = replace(member("b"), relays=True)
-    assert supersedes(whole, member("b"))
-    assert not supersedes(member("b"), whole)
-
-
 @pytest.mark.parametrize(
     "claim",
     [

@@ -24,8 +24,8 @@ from adpsgd_node.ids import Address, NodeId
 TICKET = b"ticket of a call"
 
 
-def member(name: str, *, outbound_only: bool = False, relays: bool = True) -> Member:
-    return Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, Phase.IDLE, outbound_only, relays=relays)
+def member(name: str, *, outbound_only: bool = False) -> Member:
+    return Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, Phase.IDLE, outbound_only)
 
 
 HIDDEN = [member(name, outbound_only=True) for name in ("a", "b")]
@@ -38,11 +38,9 @@ def test_only_an_address_behind_a_relay_names_a_callee() -> None:
     assert callee_of(Address("r:1")) == ""
 
 
-def test_callees_need_a_relay_and_no_earlier_release() -> None:
-    old = replace(HIDDEN[1], relays=False)
+def test_callees_need_a_relay() -> None:
     assert callees([*HIDDEN, DIALABLE[0]]) == {"a", "b"}
-    assert callees([HIDDEN[0], old, DIALABLE[0]]) == {"a"}
-    for useless in ([], [replace(DIALABLE[0], relays=False)], [replace(DIALABLE[0], phase=Phase.DRAINING)]):
+    for useless in ([], [replace(DIALABLE[0], phase=Phase.DRAINING)]):
         assert callees([*HIDDEN, *useless]) == frozenset()
 
 

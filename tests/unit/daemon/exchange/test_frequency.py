@@ -21,7 +21,7 @@ class Node:
 
     def __init__(self, cost: float = 2.0, **settings: float) -> None:
         controller = controller_among(2)
-        self.meter = SimpleNamespace(controller=controller, in_use=True, all_choose_interval=True, count=lambda: None)
+        self.meter = SimpleNamespace(controller=controller, in_use=True, count=lambda: None)
         for _ in range(100):
             controller.estimates.compared(0.1, 10)
         controller.estimates.interval.steps = 20
@@ -60,12 +60,11 @@ async def test_a_node_starts_as_many_exchanges_as_the_user_asks_whatever_it_answ
     assert (node.frequency.exchanges_per_step, node.frequency.chosen) == (asked, False)
 
 
-@pytest.mark.parametrize("condition", ["in_use", "all_choose_interval"])
 @in_virtual_time
-async def test_without_the_gain_or_beside_an_earlier_version_each_step_starts_an_exchange(condition: str) -> None:
+async def test_without_the_gain_each_step_starts_an_exchange() -> None:
     node = Node()
     await node.train(600)
-    setattr(node.meter, condition, False)
+    node.meter.in_use = False
     await node.train(20)
     node.frequency.answered()
     assert await node.train(100) == 100

@@ -117,12 +117,9 @@ class Bench:
             random.Random(1), RoundContext(open=begin, freeze=self.engine.freeze, resume_trainer=self.mixed.append)
         )
 
-    def present(
-        self, *names: str, phase: Phase = Phase.TRAINING, outbound_only: Collection[str] = (), relays: bool = False
-    ) -> None:
+    def present(self, *names: str, phase: Phase = Phase.TRAINING, outbound_only: Collection[str] = ()) -> None:
         self.members = [
-            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, phase, n in outbound_only, relays=relays)
-            for n in names
+            Member(NodeId(n, 1), Address(f"{n}:1"), 0, MemberState.ALIVE, phase, n in outbound_only) for n in names
         ]
         self.gossip.members_changed()
 
@@ -249,19 +246,16 @@ async def test_at_the_end_of_the_run_nobody_complains_that_there_are_no_two_side
 
 async def test_outbound_only_neighbors_call_each_other_if_a_node_can_relay(node: Make) -> None:
     """In this ring a and b are outbound-only, and c is not."""
-    for own, whom, direct in (("a", {"b", "c"}, {"c"}), ("b", {"a", "c"}, {"c"}), ("c", set(), set())):
+    for own, whom in (("a", {"b", "c"}), ("b", {"a", "c"}), ("c", set())):
         bench = node(own, PairingName.ANY)
-        bench.present(*"abc", outbound_only="ab", relays=True)
-        assert await bench.called() == whom
-
         bench.present(*"abc", outbound_only="ab")
-        assert await bench.called() == direct, "nodes of an earlier release"
+        assert await bench.called() == whom
 
 
 async def test_outbound_only_nodes_say_that_none_can_relay_until_the_run_is_over(node: Make) -> None:
     bench = node("a", PairingName.ANY)
     for phase, problem in ((Phase.TRAINING, "a and b never average"), (Phase.FINISHED, "")):
-        bench.present(*"ab", phase=phase, outbound_only="ab", relays=True)
+        bench.present(*"ab", phase=phase, outbound_only="ab")
         assert bench.gossip.problem.startswith(problem)
         assert bool(bench.gossip.problem) is bool(problem)
 

@@ -22,9 +22,7 @@ class FirstOfFour:
     def __init__(self, state):
         ids, progress = [NodeId(name, 1) for name in "abcd"], ProgressCounter()
         progress.merge(ProgressEntry(one, 1, 8, 0, 1) for one in ids)
-        self.members = [
-            SimpleNamespace(id=one, phase=Phase.TRAINING, chooses_interval=True, has_ceiling=True) for one in ids
-        ]
+        self.members = [SimpleNamespace(id=one, phase=Phase.TRAINING) for one in ids]
         swim = SimpleNamespace(self_member=self.members[0], progress=progress, live=lambda: self.members)
         self.run = Run(state.started(1, fresh=True, adascale=True, divide=True))
         self.meter = meter.GainMeter(self.run, swim, lambda: SimpleNamespace(interval_steps=1))
@@ -61,14 +59,6 @@ async def test_a_run_that_began_without_dividing_keeps_the_steps_whole():
     node = FirstOfFour(RunState(begun_ms=1, adascale=Mode.ON))
     node.exchange(1.0)
     assert (node.part(), node.header.divides, node.run.state.divide) == (8, 0, Mode.OFF)
-
-
-@pytest.mark.parametrize(("has_ceiling", "most"), [(True, 128), (False, 6.5)])
-async def test_one_member_of_an_earlier_version_keeps_its_limit_on_the_gain(has_ceiling, most):
-    node = FirstOfFour(RunState())
-    node.members[3].has_ceiling = has_ceiling
-    node.meter.gain()
-    assert node.meter.controller.estimates.ceiling.most == most
 
 
 async def test_with_equal_steps_a_further_machine_helps_only_while_micro_batches_are_left(monkeypatch):

@@ -116,9 +116,9 @@ async def test_one_node_founds_the_run_however_late_its_answers_and_scripts_come
     assert not several
 
 
-def peer(name: str, *, outbound_only: bool = False, phase: Phase = Phase.TRAINING, relays: bool = True) -> Member:
+def peer(name: str, *, outbound_only: bool = False, phase: Phase = Phase.TRAINING) -> Member:
     address = Address(f"{name}:1")
-    return Member(NodeId(name, 1), address, 0, MemberState.ALIVE, phase, outbound_only=outbound_only, relays=relays)
+    return Member(NodeId(name, 1), address, 0, MemberState.ALIVE, phase, outbound_only=outbound_only)
 
 
 FRIEND = peer("friend", outbound_only=True)
@@ -282,15 +282,13 @@ def test_outbound_only_peers_are_not_asked_while_another_may_still_answer_unless
     assert Returning(friend=(FRIEND, 0.0, 150), server=(leaver, 0.0, 150)).start() == Origin(donor=FRIEND.id)
 
 
-@pytest.mark.parametrize("relays", [True, False])
 def test_an_outbound_only_peer_that_never_answers_is_given_up_and_the_log_says_why(
-    relays: bool, caplog: pytest.LogCaptureFixture
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    friend = peer("friend", outbound_only=True, relays=relays)
+    friend = peer("friend", outbound_only=True)
     node = Returning(heard_after_s=10.0, friend=(friend, 10.0 + 2 * RELAY_PATIENCE_S, 150))
     assert node.start() == Origin(checkpoint=node.checkpoint)
-    assert ("this node cannot reach friend (--outbound-only)" in caplog.text) is relays
-    assert ("install the same version" in caplog.text) is not relays
+    assert "this node cannot reach friend (--outbound-only)" in caplog.text
 
 
 def cold_start(*, outbound_only: bool = False, **checkpoints: int) -> Returning:

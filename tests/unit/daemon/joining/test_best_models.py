@@ -57,9 +57,7 @@ def joiner(
 ) -> BestModels:
     """hidden: whether it is outbound-only."""
     folder.mkdir(exist_ok=True)
-    own = Member(
-        NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, hidden, relays_results=True
-    )
+    own = Member(NodeId(folder.name, 1), Address("z:1"), 0, MemberState.ALIVE, Phase.AGREED, hidden)
     return BestModels(
         RUN,
         group.network.transport(Address("z:1")),
@@ -292,19 +290,6 @@ async def test_all_nodes_end_with_the_best_model_of_an_outbound_only_node(group:
     async with asyncio.timeout(LONG_S):
         assert [*await asyncio.gather(other.choose(), hidden.choose())] == [best, best]
     assert filecmp.cmp(await other.fetch(best, giver.model_buffer, MODEL), giver.folder / BEST_FILE, shallow=False)
-
-
-async def test_beside_an_earlier_release_an_outbound_only_node_is_passed_over(
-    group: DonorGroup, tmp_path: Path
-) -> None:
-    old, worse = await owner(group, tmp_path, 1.0)
-    old.member = replace(old.member, relays_results=False)
-    giver, best = await owner(group, tmp_path, 2.0, hidden=True)
-    run = Run(RunState(best=best_of([best, worse])))
-    nodes = [joiner(group, giver.folder, run=run, hidden=True, patience_s=LONG_S)]
-    nodes.append(joiner(group, old.folder, run=run))
-    async with asyncio.timeout(LONG_S):
-        assert await asyncio.gather(*(node.choose() for node in nodes)) == [worse] * 2
 
 
 async def test_a_copy_on_a_node_that_can_be_called_spares_the_relay(group: DonorGroup, tmp_path: Path) -> None:

@@ -58,15 +58,14 @@ async def donors(folder: Path, count: int) -> DonorGroup:
     return group
 
 
-async def test_the_moments_come_from_the_training_peer_of_this_version_with_the_most_steps(tmp_path: Path) -> None:
-    group = await donors(tmp_path, 4)
-    _, best, earlier, leaving = group.givers
-    earlier.member = replace(earlier.member, relays_results=False)
+async def test_the_moments_come_from_the_training_peer_with_the_most_steps(tmp_path: Path) -> None:
+    group = await donors(tmp_path, 3)
+    _, best, leaving = group.givers
     leaving.member = replace(leaving.member, phase=Phase.DRAINING)
-    joiner = Joiner(group, tmp_path, [50, 70, 90, 90])
+    joiner = Joiner(group, tmp_path, [50, 70, 90])
     await joiner.answered(group.givers)
     assert joiner.path.read_bytes() == b"n1"
-    assert [giver.model_buffer.header.save_moments for giver in group.givers] == [0, 1, 0, 0]
+    assert [giver.model_buffer.header.save_moments for giver in group.givers] == [0, 1, 0]
     while (best.folder / OWN_MOMENTS_FILE).exists():  # the next node is to get newer ones
         await asyncio.sleep(0.01)
 

@@ -35,14 +35,13 @@ class Leaver:
         stayer: str = "",
         busy: int = 0,
         hidden: tuple[str, ...] = (),
-        relays: bool = True,
         outbound_only: bool = False,
         leaving: tuple[str, ...] = (),
     ) -> None:
         """busy: how often the stayer first declines or, if hidden, does not wait for calls yet.
 
-        hidden: names of outbound-only members. relays: whether these know relayed calls. outbound_only: whether nobody
-        can call this node. leaving: names of members in phase DRAINING.
+        hidden: names of outbound-only members. outbound_only: whether nobody can call this node. leaving: names of
+        members in phase DRAINING.
         """
         self.tried: list[str] = []
         self._stayer = stayer
@@ -50,7 +49,7 @@ class Leaver:
         self._hidden = hidden
         phases = {name: Phase.DRAINING if name in leaving else Phase.TRAINING for name in names}
         self.members = [
-            Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, phase, name in hidden, relays=relays)
+            Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, phase, name in hidden)
             for name, phase in phases.items()
         ]
         self.phase, self.link, self.trainer_state = Phase.TRAINING, None, TrainerState.NONE
@@ -129,11 +128,10 @@ def test_a_stayer_gets_the_last_steps_after_all_others_broke_off(names: list, op
     ("names", "options", "tried", "why"),
     [
         (LEAVERS, {}, 100, "sending them to 100 nodes failed"),
-        (["friend"], {"hidden": ("friend",), "relays": False}, 0, "nobody can call friend"),
         (["friend"], {**FRIEND, "outbound_only": True}, 0, "nobody can call friend"),
         (["friend", "server"], {**FRIEND, "outbound_only": True, "leaving": ("server",)}, 0, "nobody can call friend"),
     ],
-    ids=["nobody is asked twice", "earlier release", "no relay", "the relay leaves"],
+    ids=["nobody is asked twice", "no relay", "the relay leaves"],
 )
 def test_steps_that_nobody_can_get_are_reported(names: list, options: dict, tried: int, why: str) -> None:
     node = Leaver(names, **options)

@@ -113,7 +113,7 @@ async def stop(*stations: Station) -> None:
 def packet(name: str, *, outbound_only: bool) -> bytes:
     source = Member(NodeId(name, 1), Address(f"{name}:1"), 0, MemberState.ALIVE, Phase.IDLE, outbound_only)
     ping = Ping(7, NodeId("a", 1))
-    return encode_packet(Packet(protocol=PROTOCOL_VERSION, run_id=RUN, source=source, body=ping))
+    return encode_packet(Packet(protocol=PROTOCOL_VERSION, run_id=RUN, source=source, body=ping, call_back=True))
 
 
 @in_virtual_time
@@ -163,8 +163,8 @@ async def test_node_that_no_peer_has_called_lately_asks_for_a_call_back() -> Non
     await a.start()
     b.io.start()  # it serves nothing, as with a wrong address
     await asyncio.sleep(2.0)
-    pings = [each.ack_in_response for each in a.packets if isinstance(each.body, Ping)]
-    assert pings[:4] == [True, True, False, False]
+    pings = [each.call_back for each in a.packets if isinstance(each.body, Ping)]
+    assert pings[:4] == [False, False, True, True]
     await stop(a, b)
 
 
