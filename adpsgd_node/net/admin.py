@@ -123,7 +123,7 @@ async def ask_admin(path: Path, method: AdminMethod, request: bytes, timeout_s: 
         try:
             answer: bytes = await channel.unary_unary(f"/{SERVICE}/{method.value}")(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
-            raise _failure(path, method, timeout_s, error) from error
+            raise _failure(path, timeout_s, error) from error
     return answer
 
 
@@ -145,18 +145,13 @@ def daemon_pid(path: Path) -> int:
     return int(pid)
 
 
-def _failure(path: Path, method: AdminMethod, timeout_s: float, error: grpc.aio.AioRpcError) -> AdpsgdError:
+def _failure(path: Path, timeout_s: float, error: grpc.aio.AioRpcError) -> AdpsgdError:
     """Return the error to raise for a failed call, with what the user can do."""
     match error.code():
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return DeadlineError(
                 f"the node at {path} did not answer within {timeout_s:g} s: run `adpsgd-node explain`, which says "
                 "what this node does"
-            )
-        case grpc.StatusCode.UNIMPLEMENTED:
-            return RemoteError(
-                f"the node at {path} runs an older version of adpsgd-node, without this command ({method.value}): "
-                "restart the node, and the node runs the installed version"
             )
         case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.FAILED_PRECONDITION:
             return RemoteError(

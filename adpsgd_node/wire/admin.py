@@ -6,18 +6,20 @@ In a node's `Status`, the classes `Finding` and `Evidence` explain why the node 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Annotated
 
 from adpsgd_node.core.encounters import MAX_ENCOUNTERS, Encounter
+from adpsgd_node.core.joining.mismatch import name_release
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState
 from adpsgd_node.core.run.logged_values import MAX_LOGGED, Logged
 from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import RunId
+from adpsgd_node.ids import RELEASE, RunId
+from adpsgd_node.text import printable
 from adpsgd_node.wire import check, limits
-from adpsgd_node.wire.membership import REPORT
+from adpsgd_node.wire.membership import MAX_LINE_BYTES, REPORT
 from adpsgd_node.wire.rule import AS_IS, FINITE, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
 from adpsgd_node.wire.v1 import admin_pb2, membership_pb2
 
@@ -50,12 +52,21 @@ encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.Checkpoin
 encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", AS_IS), MAX_STATUS_BYTES)
 
 
+class OtherReleaseError(WireError):
+    """A daemon runs another release than this command, so the fields of its status may have another meaning."""
+
+    def __init__(self, node: str, run: str, version: str) -> None:
+        self.node, self.run = node, run
+        self.release = printable(name_release(version[:MAX_LINE_BYTES]))
+        super().__init__(f"{node} of run {run} runs {self.release}, but this command is of adpsgd-node {RELEASE}")
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """Something that is wrong with a node."""
 
     kind: str
-    """A `telemetry.node_state.Problem`, or one that only later versions know; empty: sent by an earlier version."""
+    """A `telemetry.node_state.Problem`."""
     what: str
     """The problem, as a clause in which the node is "it"."""
     evidence: str = ""
@@ -65,11 +76,6 @@ class Finding:
 
     def __str__(self) -> str:
         return f"{self.what}. {self.evidence}" if self.evidence else self.what
-
-
-def finding_of_earlier_version(problem: str) -> tuple[Finding, ...]:
-    """Return the problem of a node whose version reports it as one text; empty if it has none."""
-    return (Finding("", problem),) if problem else ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +125,7 @@ class Evidence:
 
 
 NOTHING_KNOWN = Evidence()
-"""The evidence of a node that runs an earlier version, which sends none."""
+"""The evidence of a status that has come as JSON, which leaves it out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,13 +252,8 @@ class Status:
     """Bytes of models that the node has sent to others since its start."""
     sent_bytes_per_s: float = 0.0
     """The rate of these in the last minutes."""
-    script_progress: ScriptProgress | None = None
-    """None: the node is of version 0.5.0 or earlier."""
-
-    @property
-    def progress(self) -> ScriptProgress:
-        """The run's progress as people see it."""
-        return self.script_progress or ScriptProgress(ProgressUnit.SAMPLES, self.samples_total, self.samples_target)
+    progress: ScriptProgress
+    """The run's progress as people see it."""
 
     @property
     def fraction(self) -> float:
@@ -284,7 +285,7 @@ _STATUS = form(
     AS_IS,
     self_member=_MEMBER.at("self"),
     worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE, clock_speed_up=FINITE),
-    script_progress=form(ScriptProgress, AS_IS, unit=_UNIT, done=_AMOUNT, total=_AMOUNT),
+    progress=form(ScriptProgress, AS_IS, unit=_UNIT, done=_AMOUNT, total=_AMOUNT).at("script_progress"),
     members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
     evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS), summary=many(AS_IS)),
     encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),
@@ -297,22 +298,20 @@ def encode_status(status: Status) -> bytes:
     """Encode a status as `StatusResponse`."""
     fields = _STATUS.write(status)
     own = membership_pb2.Member(**fields.pop("self"))  # protobuf in pure Python takes no argument of this name
-    message = admin_pb2.StatusResponse(problem=status.problem, **fields)
+    message = admin_pb2.StatusResponse(**fields)
     message.self.MergeFrom(own)
     return message.SerializeToString()
 
 
 def decode_status(data: bytes) -> Status:
-    """Decode a `StatusResponse`. Raises `WireError` if it is invalid or exceeds a limit."""
+    """Decode a `StatusResponse`. Raises `OtherReleaseError`, or `WireError` if it is invalid or exceeds a limit."""
     message = check.parsed(admin_pb2.StatusResponse, data, MAX_STATUS_BYTES)
+    if message.version != RELEASE:
+        name, run_id = check.node_name(message.self.name, "self.name"), check.run_id(message.run_id, "run_id")
+        raise OtherReleaseError(name, run_id, message.version)
     if len(message.members) > MAX_MEMBERS:
         raise WireError(f"the status has {len(message.members)} members, more than the {MAX_MEMBERS} that can be read")
-    status = _STATUS.read(message, "")
-    return replace(
-        status,
-        evidence=status.evidence if message.HasField("evidence") else NOTHING_KNOWN,
-        findings=status.findings or finding_of_earlier_version(message.problem),
-    )
+    return _STATUS.read(message, "")
 
 
 encode_draining, decode_draining = coder(admin_pb2.DrainResponse, form(Draining), MAX_CALL_BYTES)

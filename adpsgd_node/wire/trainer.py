@@ -20,15 +20,17 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
 from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
+from adpsgd_node.core.joining.mismatch import name_release
 from adpsgd_node.core.joining.project_code import MAX_FILES
 from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import RunId, SchemaHash
+from adpsgd_node.ids import RELEASE, RunId, SchemaHash
+from adpsgd_node.text import printable
 from adpsgd_node.wire import check
 from adpsgd_node.wire.code import decode_imported
 from adpsgd_node.wire.limits import MAX_DIMENSIONS
-from adpsgd_node.wire.membership import EPOCH_SPANS
+from adpsgd_node.wire.membership import EPOCH_SPANS, MAX_LINE_BYTES
 from adpsgd_node.wire.model import SAMPLES, TENSOR, digests
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
 from adpsgd_node.wire.v1 import membership_pb2, model_pb2
@@ -76,12 +78,14 @@ def private_proto(name: str, group: str, kinds: Mapping[str, type]) -> type[Mess
     """Return the class of a message with the oneof `group`, which has a field for each dataclass of `kinds`.
 
     The number of such a field is a digest of the names and types in its dataclass. So a process of another version
-    finds a frame that has changed to be unknown, and never takes one of its fields for another.
+    finds a frame that has changed to be unknown, and never takes one of its fields for another. The field `release`
+    is for the sender's version, and never changes.
     """
     package = f"adpsgd.private.{name.lower()}"
     dependencies = [model_pb2.DESCRIPTOR.name, membership_pb2.DESCRIPTOR.name]
     file = FileDescriptorProto(name=name, package=package, syntax="proto3", dependency=dependencies)
     frame = file.message_type.add(name=name, oneof_decl=[{"name": group}])
+    frame.field.add(name="release", number=1, **_described(str))
     for field_name, kind in kinds.items():
         hints = enumerate(get_type_hints(kind).items(), 1)
         fields = [Field(name=attribute, number=number, **_described(hint)) for number, (attribute, hint) in hints]
@@ -384,7 +388,7 @@ FRAME_PROTO = private_proto("TrainerFrame", "frame", _KINDS)
 
 def encode(frame: TrainerFrame) -> bytes:
     """Encode a frame. Raises `WireError` if it is too large."""
-    encoded = FRAME_PROTO(**_FRAME.write(frame)).SerializeToString()
+    encoded = FRAME_PROTO(release=RELEASE, **_FRAME.write(frame)).SerializeToString()
     if len(encoded) > MAX_FRAME_BYTES:
         raise WireError(f"{type(frame).__name__} frame: {len(encoded)} bytes exceed the limit of {MAX_FRAME_BYTES}")
     return encoded
@@ -406,9 +410,13 @@ def decode(data: bytes) -> TrainerFrame:
     """Decode one frame. Raises `WireError` naming what is wrong with it."""
     check.at_most(len(data), MAX_FRAME_BYTES, "bytes of a control frame")
     try:
-        frame = _FRAME.read(FRAME_PROTO.FromString(data), "")
+        message: Any = FRAME_PROTO.FromString(data)
     except DecodeError as error:
         raise WireError(f"cannot parse a control frame of {len(data)} bytes: {error}") from error
+    if message.release != RELEASE:
+        theirs = printable(name_release(message.release[:MAX_LINE_BYTES]))
+        raise WireError(f"{_OTHER_VERSION}. One runs adpsgd-node {RELEASE}, the other {theirs}")
+    frame = _FRAME.read(message, "")
     if isinstance(frame, Attach):
         count = len(frame.tensors)
         if len(frame.own) > count or any(position >= count for position in frame.own):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import time
 from typing import Annotated
 
 import typer
 
-from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, NodeSelector, find_node, takes_node
+from adpsgd_cli.node.lookup import ASK_TIMEOUT_S, NodeOfOtherRelease, NodeSelector, find_node_of_any_release, takes_node
 from adpsgd_cli.options import quantity_parser
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.quantity import Seconds
@@ -54,9 +55,15 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
     from adpsgd_cli.node.ended import last_ended, what_is_left
     from adpsgd_node.daemon.control.admin import daemon_pid, request_drain
 
-    path, status = await find_node(selector)
-    name = status.self_member.id.name
-    who = f"{name} of run {status.run_id}"
+    found = await find_node_of_any_release(selector)
+    if isinstance(found, NodeOfOtherRelease):  # an upgrade has to stop it
+        print(f"{found.difference}; it can still stop the node", file=sys.stderr)
+        path, name, run, over = found.socket, found.node, found.run, False
+    else:
+        path, status = found
+        name, run = status.self_member.name, status.run_id
+        over = 0 < status.samples_target <= status.samples_total
+    who = f"{name} of run {run}"
     # Opened before the daemon is asked to leave: while it runs, its pid cannot belong to another process.
     process = _process(daemon_pid(path)) if wait else None
     try:
@@ -83,9 +90,8 @@ async def _drain(selector: NodeSelector, timeout_s: float, *, wait: bool) -> Non
             f"{who} was killed or failed before it had left the run: `adpsgd-node logs {name}` shows why. The other "
             f"nodes go on without {name}"
         )
-    over = 0 < status.samples_target <= status.samples_total
     print(f"{who} has left after {time.monotonic() - begun:.1f} s" + "; the run had reached its target" * over)
-    if (ended := last_ended(NodeSelector(name, status.run_id))) is not None and (left := what_is_left(ended)):
+    if (ended := last_ended(NodeSelector(name, run))) is not None and (left := what_is_left(ended)):
         print(printable(left))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from adpsgd_cli.node.lookup import NodeSelector, find_nodes, takes_node
+from adpsgd_cli.node.lookup import NodeSelector, UnresponsiveNode, find_nodes, takes_node
 from adpsgd_cli.node.remote import TokenFile, Url, remote_node
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.text import printable
@@ -41,7 +41,10 @@ async def _explain(selector: NodeSelector) -> list[str]:
         return [
             printable(f"{last.node} of run {last.run} {judge_end(last, time.time())} {what_is_left(last)}".rstrip())
         ]
-    return [
-        *(explanation_of(status) for _, status in here.found),
-        *(printable(f"{daemon.node} of run {daemon.run} {judge_silence(daemon.why)}") for daemon in here.silent),
-    ]
+    paragraphs = [explanation_of(status) for _, status in here.found]
+    for daemon in here.silent:
+        if isinstance(daemon, UnresponsiveNode):
+            paragraphs.append(printable(f"{daemon.node} of run {daemon.run} {judge_silence(daemon.why)}"))
+        else:
+            paragraphs.append(str(daemon))
+    return paragraphs

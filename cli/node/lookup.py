@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Optional
 import typer
 
 from adpsgd_node.config import runtime_dirs
+from adpsgd_node.core.joining.mismatch import UPGRADE
 from adpsgd_node.daemon.control.node_files import is_shortened
 from adpsgd_node.errors import AdpsgdError, ConfigError, DeadlineError, NoSuchNodeError
 from adpsgd_node.text import join_names
@@ -146,11 +147,32 @@ class UnresponsiveNode:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeOfOtherRelease:
+    """A daemon that was started before adpsgd-node was upgraded, or from another environment. Only `drain` uses it."""
+
+    node: str
+    run: str
+    socket: Path
+    difference: str
+    """Names the node and both releases."""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.difference}. `adpsgd-node drain {self.node} --run {self.run}` stops that node; other commands need "
+            f"its release. To upgrade, {UPGRADE}"
+        )
+
+
+WithoutStatus = UnresponsiveNode | NodeOfOtherRelease
+
+
+@dataclass(frozen=True, slots=True)
 class MatchingNodes:
     """The nodes on this machine that match."""
 
     found: list[Found]
-    silent: list[UnresponsiveNode]
+    silent: list[WithoutStatus]
+    """Those that give no status that this command can read."""
 
 
 async def find_nodes(selector: NodeSelector) -> MatchingNodes:
@@ -165,7 +187,7 @@ async def find_nodes(selector: NodeSelector) -> MatchingNodes:
     others = [path for path in paths if path not in named and (not is_named or is_shortened(path))]
     answers += await asyncio.gather(*map(_ask, others))
     found = [answer for answer in answers if isinstance(answer, tuple)]
-    silent = [answer for answer in answers if isinstance(answer, UnresponsiveNode)]
+    silent = [answer for answer in answers if isinstance(answer, WithoutStatus)]
     here = MatchingNodes(
         [answer for answer in found if selector.fits(answer[1])],
         [daemon for daemon in silent if selector.covers(daemon.run, daemon.node)],
@@ -177,26 +199,40 @@ async def find_nodes(selector: NodeSelector) -> MatchingNodes:
 
 async def find_node(selector: NodeSelector) -> Found:
     """Return the only node that matches. Raises `AdpsgdError` if there is none, or more than one."""
+    found = await find_node_of_any_release(selector)
+    if isinstance(found, NodeOfOtherRelease):
+        raise AdpsgdError(str(found))
+    return found
+
+
+async def find_node_of_any_release(selector: NodeSelector) -> Found | NodeOfOtherRelease:
+    """Like `find_node`, but the node may run another release."""
     here = await find_nodes(selector)
-    if len(here.found) + len(here.silent) > 1:
+    nodes: list[Found | WithoutStatus] = [*here.found, *here.silent]
+    if len(nodes) > 1:
         raise AdpsgdError(f"several nodes match: {format_nodes(here.found, here.silent)}; {CHOOSE}")
-    if here.silent:
-        raise AdpsgdError(str(here.silent[0]))
-    return here.found[0]
+    if isinstance(nodes[0], UnresponsiveNode):
+        raise AdpsgdError(str(nodes[0]))
+    return nodes[0]
 
 
-def format_nodes(found: Sequence[Found], silent: Sequence[UnresponsiveNode] = ()) -> str:
+def format_nodes(found: Sequence[Found], silent: Sequence[WithoutStatus] = ()) -> str:
     """Return the names and runs of nodes as text, for the user to choose from."""
     answering = [f"{status.self_member.name} (run {status.run_id})" for _, status in found]
-    return join_names(answering + [f"{each.node} (run {each.run}, does not answer)" for each in silent], MAX_LISTED)
+    remarks = {UnresponsiveNode: "does not answer", NodeOfOtherRelease: "another release"}
+    others = [f"{each.node} (run {each.run}, {remarks[type(each)]})" for each in silent]
+    return join_names(answering + others, MAX_LISTED)
 
 
-async def _ask(path: Path) -> Found | UnresponsiveNode | None:
+async def _ask(path: Path) -> Found | WithoutStatus | None:
     """Fetch one status; None if no daemon is there, as a killed daemon leaves its socket behind."""
     from adpsgd_node.daemon.control.admin import fetch_status
+    from adpsgd_node.wire.admin import OtherReleaseError
 
     try:
         return path, await fetch_status(path, ASK_TIMEOUT_S)
+    except OtherReleaseError as error:
+        return NodeOfOtherRelease(error.node, error.run, path, str(error))
     except DeadlineError:
         return _describe_unresponsive(path)
     except AdpsgdError:
@@ -216,12 +252,12 @@ def _describe_unresponsive(path: Path) -> UnresponsiveNode:
     why = explain_hang(pid) if pid else "check the state of its process"
     if (note := note_of(path)) is not None:
         return UnresponsiveNode(note.node, note.run, why)
-    run, _, node = path.stem.partition(".")  # a daemon of an earlier version leaves no note
+    run, _, node = path.stem.partition(".")  # the daemon could not write its note
     return UnresponsiveNode(node, run, why)
 
 
 def _no_match_message(
-    selector: NodeSelector, folders: Sequence[Path], found: Sequence[Found], silent: Sequence[UnresponsiveNode]
+    selector: NodeSelector, folders: Sequence[Path], found: Sequence[Found], silent: Sequence[WithoutStatus]
 ) -> str:
     if found or silent:
         elsewhere = (

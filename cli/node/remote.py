@@ -12,6 +12,7 @@ import typer
 
 from adpsgd_cli.node.lookup import NodeSelector
 from adpsgd_node.errors import AdpsgdError, ConfigError, WireError
+from adpsgd_node.text import printable
 
 if TYPE_CHECKING:  # imports protobuf, which only a running command needs
     from adpsgd_node.wire.admin import Status
@@ -54,15 +55,17 @@ class RemoteNode:
     async def status(self) -> Status:
         """Return the node's status. Raises `AdpsgdError` when no node answers."""
         from adpsgd_node.daemon.status.status_json import from_json
+        from adpsgd_node.wire.admin import OtherReleaseError
 
         answer = await self._get("/status")
         try:
             return from_json(json.loads(answer))
-        except (ValueError, RecursionError, WireError) as error:
+        except OtherReleaseError as error:
             raise AdpsgdError(
-                f"the node at {self.url} seems to use another version of adpsgd-node, whose status this command "
-                f"cannot read: install the same version on both machines ({error})"
+                f"{printable(str(error))}: open {self.url} in a browser, or install the node's release here"
             ) from None
+        except (ValueError, RecursionError, WireError) as error:
+            raise AdpsgdError(f"{self.url} is not a node's status page: correct --url ({error})") from None
 
     async def explanation(self) -> str:
         """Return what `explain` prints for that node. Raises `AdpsgdError` when no node answers."""
@@ -106,11 +109,6 @@ class RemoteNode:
         """Return the error text for an HTTP status that is not 200."""
         if status == 401:
             return f"{self.url} asks for a password: give the file that holds it with --http-token-file"
-        if status == 404 and page == "/explain":
-            return (
-                f"the node at {self.url} runs an earlier version of adpsgd-node, which cannot explain itself: use "
-                f"`adpsgd-node status --url {self.url}` instead"
-            )
         return (
             f"{self.url} is probably not a node's status page: correct --url ({page} answers with HTTP status {status})"
         )

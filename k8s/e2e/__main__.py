@@ -258,11 +258,11 @@ def a_volume_is_lost(pod: str) -> None:
 
 
 def rolled(result: Status) -> None:
-    """A rolling restart: the run goes on all the time, and no pod ever tells less of it than that name has told."""
+    """Roll a change of settings: the run goes on all the time, and no pod ever reports less progress than before."""
     told = {pod: status(pod)["samples_total"] for pod in names(3)}
     backwards: list[str] = []
     moved_s, longest_s, fewest = time.monotonic(), 0.0, 3
-    kubectl("rollout", "restart", SET)
+    kubectl("set", "env", SET, "ADPSGD_CHECKPOINT_INTERVAL_S=9")
 
     def over() -> bool:
         nonlocal moved_s, longest_s, fewest

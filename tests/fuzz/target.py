@@ -22,7 +22,7 @@ from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.core.run.run_state import Finish, RunState
 from adpsgd_node.core.run.run_state import Target as RunTarget
 from adpsgd_node.errors import AdpsgdError, CheckpointError, ConfigError, WireError
-from adpsgd_node.ids import PROTOCOL_VERSION, RunId
+from adpsgd_node.ids import PROTOCOL_VERSION, RELEASE, RunId
 from adpsgd_node.net.tls.run_key import new_key, read_keys
 from adpsgd_node.settings.address import parse_seed, split_address
 from adpsgd_node.wire import (
@@ -75,11 +75,16 @@ class Target:
 
 
 def _proto(kind: type[Message], rng: random.Random) -> bytes:
-    return random_message(kind, rng, {"protocol": PROTOCOL_VERSION}).SerializeToString()
+    return random_message(kind, rng, {"protocol": PROTOCOL_VERSION, "release": RELEASE}).SerializeToString()
 
 
 def _wire(parse: Callable[[bytes], Any], kind: type[Message]) -> Target:
     return Target(parse, partial(_proto, kind))
+
+
+def _status(rng: random.Random) -> bytes:
+    """Make a status of this release, as little is read of any other."""
+    return random_message(admin_pb2.StatusResponse, rng, {"version": RELEASE}).SerializeToString()
 
 
 def _sample_news(rng: random.Random) -> bytes:
@@ -193,7 +198,7 @@ TARGETS: dict[str, Target] = {
     "upload": _wire(membership.decode_upload_piece, membership_pb2.UploadPiece),
     "live settings": _wire(commands.decode_live_settings, live_settings_pb2.LiveSettings),
     "settings response": _wire(commands.decode_live_settings_response, live_settings_pb2.LiveSettingsResponse),
-    "status": _wire(admin.decode_status, admin_pb2.StatusResponse),
+    "status": Target(admin.decode_status, _status),
     "drain": _wire(admin.decode_drain_request, admin_pb2.DrainRequest),
     "varint": Target(_varint, lambda rng: rng.randbytes(rng.randrange(12))),
     "seed": _text(parse_seed, *SEEDS),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -10,7 +12,8 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, decode_manifest
 from adpsgd_node.core.joining.mismatch import UPGRADE
 from adpsgd_node.errors import RunMismatchError
 from adpsgd_node.ids import RELEASE
-from support.node_process import NodeProcess, Nodes, trainer
+from support.node_process import COMMAND, PATIENCE_S, NodeProcess, Nodes, trainer
+from support.patience import on_clock
 from support.released import TRAINER, released_program
 
 COMMIT = "cfa86fa6"
@@ -18,6 +21,13 @@ TESTS = Path(__file__).parents[1]
 """The release's script imports a helper from here."""
 OF_EACH_START = {"boot", "command.txt", "node.log", "lock"}
 """Files in the output folder that hold nothing of the training."""
+
+
+def path_of_release(nodes: Nodes) -> str:
+    """Return the PYTHONPATH of the release, which reads its version from the installed metadata."""
+    (metadata := nodes.folder / "installed/adpsgd_node-0.8.0.dist-info").mkdir(parents=True, exist_ok=True)
+    (metadata / "METADATA").write_text("Name: adpsgd-node\nVersion: 0.8.0\n")
+    return f"{released_program(COMMIT)}:{metadata.parent}:{TESTS}"
 
 
 def start(nodes: Nodes, name: str, *, released: bool, seeds: Sequence[str] = ()) -> NodeProcess:
@@ -28,7 +38,7 @@ def start(nodes: Nodes, name: str, *, released: bool, seeds: Sequence[str] = ())
         f"--output={nodes.folder / name}",
         script=[*([str(program / TRAINER), "--log=LOG"] if released else trainer()), "--steps-per-s=30"],
         seeds=seeds,
-        environment={"PYTHONPATH": f"{program}:{TESTS}"} if released else {},
+        environment={"PYTHONPATH": path_of_release(nodes)} if released else {},
     )
 
 
@@ -86,3 +96,42 @@ async def test_nodes_are_refused_in_both_directions_until_all_are_upgraded(nodes
     await stop(new_b)
     await is_refused(start(nodes, "c", released=True, seeds=seeds), nodes.folder / "none", {})
     await trains_on_alone(new_a)
+
+
+def command(nodes: Nodes, *words: str) -> tuple[int, str]:
+    """Type a command of ours; return its exit code and output."""
+    done = subprocess.run(
+        [COMMAND, *words],
+        env=os.environ | {"XDG_RUNTIME_DIR": str(nodes.runtime)},
+        cwd=nodes.folder,
+        capture_output=True,
+        text=True,
+        timeout=on_clock(PATIENCE_S),
+        check=False,
+    )
+    return done.returncode, " ".join((done.stdout + done.stderr).split())
+
+
+async def test_commands_name_both_releases_and_can_stop_the_node(nodes: Nodes) -> None:
+    old = start(nodes, "a", released=True)
+    address, both = await address_of(old), f"runs adpsgd-node 0.8.0, but this command is of adpsgd-node {RELEASE}"
+    for words in (["status"], ["checkpoint", "a"], ["status", f"--url={(await old.status()).http_address}"]):
+        code, output = command(nodes, *words)
+        assert (code, both in output) == (1, True), output
+    assert "`adpsgd-node drain a --run test` stops that node" in command(nodes, "explain")[1]
+    assert UPGRADE in command(nodes, "doctor", "--run=test", "--listen=127.0.0.1:0", f"--seeds={address}")[1]
+
+    code, output = command(nodes, "drain")
+    assert (code, both in output, "a of run test has left" in output) == (0, True, True), output
+    assert list(nodes.folder.glob(f"a/checkpoints/*/{MANIFEST_FILE}"))
+
+
+async def test_a_script_that_starts_after_the_upgrade_says_that_its_node_has_another_release(nodes: Nodes) -> None:
+    path, *arguments = trainer()
+    (script := nodes.folder / "upgraded.py").write_text(
+        f"import runpy, sys\nsys.path.remove({str(released_program(COMMIT))!r})\n"
+        f"runpy.run_path({path!r}, run_name='__main__')\n"
+    )
+    old = nodes.start("a", script=[str(script), *arguments], environment={"PYTHONPATH": path_of_release(nodes)})
+    await old.says(f"One runs adpsgd-node {RELEASE}, the other another release")
+    assert not old.events("step")

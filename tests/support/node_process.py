@@ -24,12 +24,15 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.membership.member import MemberState, Phase
-from adpsgd_node.daemon.control.admin import fetch_status, request_target
+from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.daemon.control.node_files import socket_path
 from adpsgd_node.errors import TransportError
+from adpsgd_node.ids import RELEASE
 from adpsgd_node.model_buffer import Layout, SharedModelBuffer, TensorSpec
-from adpsgd_node.wire.admin import Status
+from adpsgd_node.net.admin import AdminMethod, ask_admin
+from adpsgd_node.wire.admin import STATUS_REQUEST, Status, decode_status
 from adpsgd_node.wire.commands import TargetChange
+from adpsgd_node.wire.v1 import admin_pb2
 from support import forked_daemon, numpy_trainer
 from support.fork_server import DELAY, Forked, ForkServer
 from support.forked_script import MARK
@@ -104,7 +107,11 @@ class NodeProcess:
         return [entry for entry in self.script_log() if entry["event"] == event]
 
     async def status(self) -> Status:
-        return await fetch_status(self.socket, on_clock(ASK_LIMIT_S))
+        """Return the status, also that of a node of an earlier release, which `fetch_status` refuses."""
+        answer = await ask_admin(self.socket, AdminMethod.STATUS, STATUS_REQUEST, on_clock(ASK_LIMIT_S))
+        message = admin_pb2.StatusResponse.FromString(answer)
+        message.version = RELEASE
+        return decode_status(message.SerializeToString())
 
     async def wait_for(self, holds: Callable[[Status], object], what: str = "the condition") -> Status:
         """Wait until `holds` is true for the node's status, and return it; a failure shows the last status."""

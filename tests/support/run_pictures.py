@@ -11,8 +11,9 @@ from adpsgd_node.core.encounters import Encounter
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.logged_values import Logged
+from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.problem import NOT_FINITE
-from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.ids import RELEASE, Address, NodeId, RunId
 from adpsgd_node.wire.admin import MemberStatus, Status
 
 __all__ = [
@@ -42,7 +43,7 @@ def healthy() -> Status:
     return Status(
         self_member=own,
         run_id=RunId("resnet50"),
-        version="0.2.0",
+        version=RELEASE,
         insecure=False,
         algorithm="ad-psgd",
         topology="complete",
@@ -59,6 +60,7 @@ def healthy() -> Status:
         steps_total=38_750,
         samples_total=TRAINED,
         samples_target=TARGET,
+        progress=ScriptProgress(ProgressUnit.SAMPLES, TRAINED, TARGET),
         unsettled=0,
         members=members,
         http_address="127.0.0.1:8400",
@@ -87,6 +89,7 @@ def finished() -> Status:
         self_member=own,
         samples_per_s=0.0,
         samples_target=TRAINED,
+        progress=ScriptProgress(ProgressUnit.SAMPLES, TRAINED, TRAINED),
         members=members,
         encounters=(),
         averaging="",
@@ -169,7 +172,13 @@ def large_ending() -> Status:
         members.append(replace(entry, member=member, samples_per_s=0.0))
     own = members[0].member
     return replace(
-        status, self_member=own, members=tuple(members), samples_per_s=0, samples_target=TRAINED, averaging=""
+        status,
+        self_member=own,
+        members=tuple(members),
+        samples_per_s=0,
+        samples_target=TRAINED,
+        progress=ScriptProgress(ProgressUnit.SAMPLES, TRAINED, TRAINED),
+        averaging="",
     )
 
 

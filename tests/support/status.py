@@ -7,7 +7,7 @@ from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.logged_values import Logged
 from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
-from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.ids import RELEASE, Address, NodeId, RunId
 from adpsgd_node.wire.admin import Evidence, Finding, MemberStatus, Status, Worth
 
 __all__ = ["example_evidence", "example_status"]
@@ -32,7 +32,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
     return Status(
         self_member=own,
         run_id=RunId(run),
-        version="0.2.0",
+        version=RELEASE,
         insecure=True,
         algorithm="ad-psgd",
         topology="ring",
@@ -66,7 +66,7 @@ def example_status(name: str = "node-0", run: str = "demo") -> Status:
         logged=(Logged("loss", 0.25, 99), Logged("eval/loss", 0.5, 90)),
         averaging="this node averages its model with another node every 14 steps",
         script="train.py",
-        script_progress=ScriptProgress(ProgressUnit.EPOCHS, 8.5, 20.0),
+        progress=ScriptProgress(ProgressUnit.EPOCHS, 8.5, 20.0),
         epochs_done=8.5,
         epochs_target=20.0,
         learning_rate=0.001,

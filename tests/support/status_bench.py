@@ -13,7 +13,7 @@ from adpsgd_node.daemon.runtime.task import Tasks
 from adpsgd_node.daemon.status.exposition import Exposition
 from adpsgd_node.daemon.status.hang_detector import HangDetector
 from adpsgd_node.daemon.status.report import StatusReporter
-from adpsgd_node.ids import Address
+from adpsgd_node.ids import RELEASE, Address
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.telemetry.metrics import Metrics
 from support.memory_net.network import MemoryNetwork
@@ -33,7 +33,7 @@ class Bench:
             config, BootFile(folder), transport.address, transport, credentials, self.metrics, self.tasks
         )
         self.pulse = HangDetector(self.node, self.metrics)
-        self.report = StatusReporter(self.node, self.pulse, credentials, version="1.2.3", insecure=False, started=0.0)
+        self.report = StatusReporter(self.node, self.pulse, credentials, version=RELEASE, insecure=False, started=0.0)
         self.exposition = Exposition(self.node, self.metrics, credentials, self.report)
 
     def samples(self, now: float = 0.0) -> dict[str, float]:

@@ -34,8 +34,6 @@ class SelfReport:
     """Age of that exchange when this was sent."""
     trains: str = ""
     """Its script, optimizer settings and size of the data, as `name=value; ...`."""
-    renews: bool = False
-    """Whether its version copies a model if its own is found stale."""
     rates: tuple[RateSpan, ...] = ()
     """Its script's latest learning rates, oldest first; empty if it has too few."""
     batch: int = 0

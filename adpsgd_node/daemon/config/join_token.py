@@ -16,10 +16,12 @@ import json
 import re
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from adpsgd_node.config import settings
+from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.config.shared_settings import SHARED
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.net.tls.run_key import MAX_KEYS, RunKey
@@ -83,6 +85,8 @@ def decode_token(text: str, source: str) -> JoinToken:
     token = _parse_beginning(text[begin.end() : begin.end() + 2 * MAX_TOKEN_LENGTH])
     if token is None:
         raise ConfigError(f"the join token in {source} is damaged or truncated: {_COPY_AGAIN}")
+    existing = {setting.name for setting in settings(NodeConfig)}  # a stored token may outlive a setting
+    token = replace(token, settings={name: value for name, value in token.settings.items() if name in existing})
     if not SHARED.issuperset(token.settings):
         raise ConfigError(
             f"the join token in {source} has a setting that this version of adpsgd-node does not take from a token: "
@@ -108,11 +112,11 @@ def _parse(data: bytes) -> JoinToken:
     if not body or zlib.crc32(body) != int.from_bytes(crc) or not 1 <= body[0] <= MAX_KEYS:
         raise ValueError
     end = 1 + body[0] * KEY_BYTES
-    values = (int.from_bytes(body[start : start + KEY_BYTES]) for start in range(1, end, KEY_BYTES))
+    numbers = (int.from_bytes(body[start : start + KEY_BYTES]) for start in range(1, end, KEY_BYTES))
     match json.loads(body[end:]):
-        case [[_, *_] as addresses, dict(settings)] if all(isinstance(one, str) for one in addresses) and all(
-            isinstance(one, str | bool) for one in settings.values()
+        case [[_, *_] as addresses, dict(values)] if all(isinstance(one, str) for one in addresses) and all(
+            isinstance(one, str | bool) for one in values.values()
         ):
-            keys = tuple(RunKey(ec.derive_private_key(value, ec.SECP256R1()), "") for value in values)
-            return JoinToken(keys=keys, addresses=tuple(addresses), settings=settings)
+            keys = tuple(RunKey(ec.derive_private_key(value, ec.SECP256R1()), "") for value in numbers)
+            return JoinToken(keys=keys, addresses=tuple(addresses), settings=values)
     raise ValueError

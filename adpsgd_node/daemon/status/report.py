@@ -230,7 +230,7 @@ class StatusReporter:
             learning_rate=header.learning_rate if header else 0.0,
             sent_bytes=node.upload_limit.sent_bytes,
             sent_bytes_per_s=(node.upload_limit.sent_bytes - sent_before) / max(1.0, now - sent_at),
-            script_progress=node.run_store.progress(),
+            progress=node.run_store.progress(),
             averaging=self._averaging(),
             worth=self._worth(),
         )
@@ -292,7 +292,6 @@ class StatusReporter:
             exchanged_with=peer,
             exchanged_age_s=exchanged_age_s,
             trains=self.comparison.trains,
-            renews=True,
             rates=node.training.rates.reported,
             batch=node.training.batch,
         )

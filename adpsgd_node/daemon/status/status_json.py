@@ -14,16 +14,16 @@ from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.daemon.status.problem import problems
 from adpsgd_node.daemon.status.summary import by_condition, summary_of
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import Address, NodeId
+from adpsgd_node.ids import RELEASE, Address, NodeId
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.wire.admin import (
     Finding,
     MemberStatus,
+    OtherReleaseError,
     Status,
     Worth,
     decode_status,
     encode_status,
-    finding_of_earlier_version,
 )
 
 
@@ -92,27 +92,27 @@ def to_json(status: Status) -> dict[str, object]:
 
 
 def from_json(plain: Any) -> Status:
-    """Return the status from an object made by `to_json`, without its evidence. Raises `WireError`."""
+    """Return the status from an object made by `to_json`, without its evidence. Raises as `decode_status`."""
     try:
+        if plain["version"] != RELEASE:
+            raise OtherReleaseError(plain["node"], plain["run"], plain["version"])
         fields: dict[str, Any] = {name: plain[name] for name in _SAME}
         fields |= {name: math.nan if plain[name] is None else plain[name] for name in _NAN_IS_NULL}
-        fields |= {name: plain[name] or "" for name in ("checkpoint", "busy")}
-        fields |= {name: plain.get(name) or 0 for name in _ZERO_IS_NULL} | {"script": plain.get("script") or ""}
-        findings = tuple(Finding(**found) for found in plain.get("findings", ()))  # earlier versions have none
-        worth = plain.get("worth")
+        fields |= {name: plain[name] or "" for name in ("checkpoint", "busy", "script", "averaging")}
+        fields |= {name: plain[name] or 0 for name in _ZERO_IS_NULL}
+        worth = plain["worth"]
         status = Status(
             **fields,
             self_member=_member(plain, plain["node"]),
             run_id=plain["run"],
-            worth=Worth(**worth, **{name: plain[name] for name in _BESIDE_WORTH if plain.get(name)}) if worth else None,
+            worth=Worth(**worth, **{name: plain[name] for name in _BESIDE_WORTH if plain[name]}) if worth else None,
             samples_target=plain["samples_target"] or 0,
-            script_progress=_progress(plain["progress"]) if "progress" in plain else None,
+            progress=_progress(plain["progress"]),
             http_address=plain["http"],
             trainer_pid=plain["trainer_pid"] or 0,
-            findings=findings or finding_of_earlier_version(plain["problem"] or ""),
-            averaging=plain.get("averaging") or "",  # earlier versions have none
+            findings=tuple(Finding(**found) for found in plain["findings"]),
             logged=tuple(
-                Logged(name, math.nan if value is None else value, 0) for name, value in plain.get("logged", {}).items()
+                Logged(name, math.nan if value is None else value, 0) for name, value in plain["logged"].items()
             ),
             members=tuple(map(_member_status, plain["members"])),
             encounters=tuple(
@@ -141,12 +141,12 @@ def _progress(plain: Any) -> ScriptProgress:
 
 
 _WORTH = ("gain", "speed_up", "fraction")
-"""The keys of `worth`. Earlier versions refuse a status that has any other there."""
+"""The keys of the object `worth`. The other fields of a `Worth` stand beside it."""
 _BESIDE_WORTH = ("clock_speed_up", "part", "accumulation", "saturated")
 _NAN_IS_NULL = ("samples_per_s", "loss", "accuracy", "consensus_distance", "checkpoint_age_s")
 """Fields that are NaN in a status, and null in the JSON object, while they are not known."""
 _ZERO_IS_NULL = ("epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s")
-"""Fields that are 0 in a status, and null in the JSON object, while they are not known. Earlier versions lack them."""
+"""Fields that are 0 in a status, and null in the JSON object, while they are not known."""
 _SAME = (
     *("version", "insecure", "credentials", "kernels", "algorithm", "topology", "codec", "uptime_s", "step", "samples"),
     *("exchanges_initiated", "exchanges_responded", "steps_total", "samples_total", "unsettled", "trainer_restarts"),
@@ -157,9 +157,10 @@ _SAME = (
 
 def _member_status(plain: Any) -> MemberStatus:
     """Return a member's status from an object made by `_entry_json`."""
-    said: dict[str, Any] = {name: plain[name] or "" for name in ("version", "device", "problem", "busy")}
+    said: dict[str, Any] = {
+        name: plain[name] or "" for name in ("version", "device", "problem", "problem_kind", "busy")
+    }
     said |= {name: plain[name] for name in ("loss", "checkpoint_age_s", "stalled")}
-    said["problem_kind"] = plain.get("problem_kind") or ""
     return MemberStatus(
         _member(plain, plain["name"]),
         plain["steps"],

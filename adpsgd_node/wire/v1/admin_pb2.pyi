@@ -46,7 +46,7 @@ class Encounter(_message.Message):
     def __init__(self, one: _Optional[str] = ..., other: _Optional[str] = ..., age_s: _Optional[float] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "problem", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging", "worth", "script", "epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s", "script_progress")
+    __slots__ = ("self", "run_id", "version", "insecure", "algorithm", "topology", "codec", "uptime_s", "step", "samples", "samples_per_s", "loss", "accuracy", "exchanges_initiated", "exchanges_responded", "consensus_distance", "steps_total", "samples_total", "samples_target", "unsettled", "members", "http_address", "trainer_pid", "trainer_restarts", "output", "checkpoint", "checkpoint_age_s", "stalled", "busy", "credentials", "kernels", "encounters", "evidence", "logged", "findings", "averaging", "worth", "script", "epochs_done", "epochs_target", "learning_rate", "sent_bytes", "sent_bytes_per_s", "script_progress")
     SELF_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -67,7 +67,6 @@ class StatusResponse(_message.Message):
     SAMPLES_TOTAL_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_TARGET_FIELD_NUMBER: _ClassVar[int]
     UNSETTLED_FIELD_NUMBER: _ClassVar[int]
-    PROBLEM_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     TRAINER_PID_FIELD_NUMBER: _ClassVar[int]
@@ -112,7 +111,6 @@ class StatusResponse(_message.Message):
     samples_total: int
     samples_target: int
     unsettled: int
-    problem: str
     members: _containers.RepeatedCompositeFieldContainer[MemberStatus]
     http_address: str
     trainer_pid: int
@@ -137,7 +135,7 @@ class StatusResponse(_message.Message):
     sent_bytes: int
     sent_bytes_per_s: float
     script_progress: ScriptProgress
-    def __init__(self, self_: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., problem: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ..., script_progress: _Optional[_Union[ScriptProgress, _Mapping]] = ...) -> None: ...
+    def __init__(self, self_: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ..., script_progress: _Optional[_Union[ScriptProgress, _Mapping]] = ...) -> None: ...
 
 class ScriptProgress(_message.Message):
     __slots__ = ("unit", "done", "total", "samples_are_steps")

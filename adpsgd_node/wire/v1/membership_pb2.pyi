@@ -274,7 +274,7 @@ class Finish(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., samples: _Optional[int] = ..., steps: _Optional[int] = ..., node: _Optional[str] = ..., digest: _Optional[str] = ..., extra: _Optional[int] = ...) -> None: ...
 
 class SelfReport(_message.Message):
-    __slots__ = ("version", "device", "loss", "checkpoint_age_s", "problem", "stalled", "busy", "exchanged_with", "exchanged_age_s", "problem_kind", "trains", "renews", "rates", "batch")
+    __slots__ = ("version", "device", "loss", "checkpoint_age_s", "problem", "stalled", "busy", "exchanged_with", "exchanged_age_s", "problem_kind", "trains", "rates", "batch")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
@@ -286,7 +286,6 @@ class SelfReport(_message.Message):
     EXCHANGED_AGE_S_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_KIND_FIELD_NUMBER: _ClassVar[int]
     TRAINS_FIELD_NUMBER: _ClassVar[int]
-    RENEWS_FIELD_NUMBER: _ClassVar[int]
     RATES_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     version: str
@@ -300,10 +299,9 @@ class SelfReport(_message.Message):
     exchanged_age_s: float
     problem_kind: str
     trains: str
-    renews: bool
     rates: _containers.RepeatedCompositeFieldContainer[RateSpan]
     batch: int
-    def __init__(self, version: _Optional[str] = ..., device: _Optional[str] = ..., loss: _Optional[float] = ..., checkpoint_age_s: _Optional[float] = ..., problem: _Optional[str] = ..., stalled: bool = ..., busy: _Optional[str] = ..., exchanged_with: _Optional[str] = ..., exchanged_age_s: _Optional[float] = ..., problem_kind: _Optional[str] = ..., trains: _Optional[str] = ..., renews: bool = ..., rates: _Optional[_Iterable[_Union[RateSpan, _Mapping]]] = ..., batch: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., device: _Optional[str] = ..., loss: _Optional[float] = ..., checkpoint_age_s: _Optional[float] = ..., problem: _Optional[str] = ..., stalled: bool = ..., busy: _Optional[str] = ..., exchanged_with: _Optional[str] = ..., exchanged_age_s: _Optional[float] = ..., problem_kind: _Optional[str] = ..., trains: _Optional[str] = ..., rates: _Optional[_Iterable[_Union[RateSpan, _Mapping]]] = ..., batch: _Optional[int] = ...) -> None: ...
 
 class RateSpan(_message.Message):
     __slots__ = ("first", "last", "low", "high")

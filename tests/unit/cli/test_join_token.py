@@ -12,7 +12,7 @@ import pytest
 from adpsgd_cli.up.joining import own_name, read_token, token_warnings, with_key
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.config import compose, runtime_dir, settings
-from adpsgd_node.daemon.config.join_token import PREFIX, JoinToken, encode_token
+from adpsgd_node.daemon.config.join_token import PREFIX, JoinToken, decode_token, encode_token
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.config.shared_settings import SHARED
 from adpsgd_node.daemon.control.node_files import ended_nodes
@@ -131,6 +131,11 @@ def test_each_truncated_or_changed_token_is_refused_without_showing_it() -> None
     with pytest.raises(ConfigError, match="neither a whole join token nor") as error:
         read_token(TEXT[4:], "ADPSGD_JOIN")
     assert TEXT[10:20] not in str(error.value)
+
+
+def test_a_setting_that_no_longer_exists_is_ignored() -> None:
+    stored = JoinToken(keys=TOKEN.keys, addresses=TOKEN.addresses, settings={"removed_long_ago": True, "run": "kept"})
+    assert decode_token(encode_token(stored), "ADPSGD_JOIN").settings == {"run": "kept"}
 
 
 @pytest.mark.parametrize("setting", ["output", "key_file", "http", "tracker", "insecure"])

@@ -51,8 +51,6 @@ async def test_each_method_has_its_own_handler(path: Path) -> None:
     async with serving(path, {AdminMethod.STATUS: echo, AdminMethod.CHECKPOINT: much}):
         assert await ask_admin(path, AdminMethod.STATUS, b"1", PATIENCE_S) == b"<1>"
         assert await ask_admin(path, AdminMethod.CHECKPOINT, b"2", PATIENCE_S) == b"2" * (6 << 20)
-        with pytest.raises(RemoteError, match=r"older version.*Drain"):
-            await ask_admin(path, AdminMethod.DRAIN, b"", PATIENCE_S)
 
 
 async def test_a_call_does_not_use_the_connection_of_another(path: Path) -> None:

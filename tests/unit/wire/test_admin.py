@@ -12,9 +12,17 @@ from google.protobuf.message import Message
 
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import Address, NodeId
+from adpsgd_node.ids import RELEASE, Address, NodeId
 from adpsgd_node.wire import admin, commands
-from adpsgd_node.wire.admin import NOTHING_KNOWN, Draining, Finding, MemberStatus, decode_status, encode_status
+from adpsgd_node.wire.admin import (
+    Draining,
+    MemberStatus,
+    OtherReleaseError,
+    decode_draining,
+    decode_status,
+    encode_drain_request,
+    encode_status,
+)
 from adpsgd_node.wire.commands import Exported, ExportPart, TargetChange, TargetChanged
 from adpsgd_node.wire.v1 import admin_pb2
 from adpsgd_node.wire.v1 import export_pb2 as pb
@@ -41,15 +49,12 @@ def test_every_field_of_the_schema_is_carried() -> None:
         assert {field.name for field, _ in message.ListFields()} == set(message.DESCRIPTOR.fields_by_name)
 
 
-def test_status_of_an_earlier_version_has_no_evidence_and_its_problem_in_its_own_words() -> None:
-    message = example()
-    message.ClearField("evidence")
-    message.ClearField("findings")
-    for problem, findings in (("the disk is full", (Finding("", "the disk is full"),)), ("", ())):
-        message.problem = problem
-        status = decode_status(message.SerializeToString())
-        assert status.evidence is NOTHING_KNOWN
-        assert status.findings == findings
+def test_what_stops_a_daemon_of_another_release_is_frozen() -> None:
+    """Never change these bytes: released daemons send and expect them."""
+    with pytest.raises(OtherReleaseError, match=f"a of run r runs adpsgd-node 99.0, but .* {RELEASE}"):
+        decode_status(b"\n\x03\n\x01a\x12\x01r\x1a\x0499.0")
+    assert encode_drain_request(2.0) == b"\t\x00\x00\x00\x00\x00\x00\x00@"
+    assert decode_draining(b"\x08\x07\x11\x00\x00\x00\x00\x00\x00\x00@") == Draining(7, 2.0)
 
 
 def test_member_with_an_invalid_name_or_state_is_refused() -> None:

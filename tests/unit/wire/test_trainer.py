@@ -7,7 +7,7 @@ import pytest
 from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
-from adpsgd_node.ids import RunId, SchemaHash
+from adpsgd_node.ids import RELEASE, RunId, SchemaHash
 from adpsgd_node.wire import trainer as wire
 from adpsgd_node.wire.trainer import private_proto
 from adpsgd_node.wire.v1 import model_pb2
@@ -62,13 +62,13 @@ def test_every_frame_survives_the_wire(frame: wire.TrainerFrame) -> None:
 
 
 def attach(**tensor: object) -> bytes:
-    return wire.FRAME_PROTO(attach={"tensors": [{"name": "w", **tensor}]}).SerializeToString()
+    return wire.FRAME_PROTO(release=RELEASE, attach={"tensors": [{"name": "w", **tensor}]}).SerializeToString()
 
 
 REFUSED = {
     "cannot parse a control frame of 4 bytes": b"\xff\xff\xff\xff",
     "different versions": b"\x9a\x06\x00",  # field 99
-    "schema": wire.FRAME_PROTO(attached={"run_id": "run", "schema": b"short"}).SerializeToString(),
+    "schema": wire.FRAME_PROTO(release=RELEASE, attached={"run_id": "run", "schema": b"short"}).SerializeToString(),
     "tensor w": attach(),  # of no segment
     "dimensions of tensor w": attach(shape=[1] * 33, segment=model_pb2.SEGMENT_BUFFERS),
 }
@@ -78,6 +78,11 @@ REFUSED = {
 def test_bytes_that_are_no_frame_are_refused(named: str) -> None:
     with pytest.raises(WireError, match=named):
         wire.decode(REFUSED[named])
+
+
+def test_a_frame_of_another_release_is_refused_with_both_names() -> None:
+    with pytest.raises(WireError, match=f"One runs adpsgd-node {RELEASE}, the other adpsgd-node 99.0"):
+        wire.decode(b"\n\x0499.0" + wire.FRAME_PROTO(failed={"code": "JoinError"}).SerializeToString())
 
 
 def test_a_length_over_the_limit_is_refused_before_anything_is_read() -> None:
@@ -93,7 +98,7 @@ def test_a_long_detail_is_cut_rather_than_lost() -> None:
 
 @pytest.mark.parametrize("kind", ["ready", "finalconsensus"])
 def test_more_of_what_is_not_exchanged_than_is_kept_in_memory_is_refused(kind: str) -> None:
-    message = wire.FRAME_PROTO()
+    message = wire.FRAME_PROTO(release=RELEASE)
     getattr(message, kind).rest = bytes(wire.MAX_FROZEN_BYTES + 1)
     with pytest.raises(WireError, match="bytes of what is not exchanged"):
         wire.decode(message.SerializeToString())
@@ -107,8 +112,10 @@ def test_a_frame_whose_fields_have_changed_is_refused_and_the_others_are_read() 
 
     other = private_proto("OtherFrame", "frame", {"saved": Saved, "failed": wire.Failed})
     with pytest.raises(WireError, match="different versions"):
-        wire.decode(other(saved={"path": "model"}).SerializeToString())
-    assert wire.decode(other(failed={"code": "JoinError"}).SerializeToString()) == wire.Failed("JoinError", "")
+        wire.decode(other(release=RELEASE, saved={"path": "model"}).SerializeToString())
+    assert wire.decode(other(release=RELEASE, failed={"code": "JoinError"}).SerializeToString()) == wire.Failed(
+        "JoinError", ""
+    )
 
 
 @pytest.mark.parametrize("own", [(3,), (0, 0, 0, 0)])

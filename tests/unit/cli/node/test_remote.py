@@ -50,7 +50,13 @@ async def test_status_of_another_machine_is_whole(page, tmp_path: Path) -> None:
 )
 async def test_what_is_no_status_is_refused(page, wrong: dict[str, object]) -> None:
     page.status = {**page.status, **wrong}
-    with pytest.raises(AdpsgdError, match="whose status this command cannot read"):
+    with pytest.raises(AdpsgdError, match="is not a node's status page"):
+        await RemoteNode(page.url, TOKEN).status()
+
+
+async def test_a_node_of_another_release_is_named(page) -> None:
+    page.status = {"node": "a", "run": "r", "version": "99.0\x1b[2J"}
+    with pytest.raises(AdpsgdError, match=r"a of run r runs adpsgd-node 99\.0[^\x1b]*in a browser"):
         await RemoteNode(page.url, TOKEN).status()
 
 

@@ -149,14 +149,22 @@ def test_name_wider_than_the_terminal_is_whole_all_the_same() -> None:
 
 
 def test_healthy_node_shows_neither_warning() -> None:
-    text = rendered(replace(example_status(), insecure=False, findings=(), samples_target=0, script_progress=None))
+    text = rendered(
+        replace(
+            example_status(),
+            insecure=False,
+            findings=(),
+            samples_target=0,
+            progress=ScriptProgress(ProgressUnit.SAMPLES, 6400, 0),
+        )
+    )
     assert "INSECURE" not in text
     assert "problem" not in text
     assert "6400 samples, no target" in text
 
 
 def test_a_loop_without_a_loader_is_shown_in_steps_alone() -> None:
-    text = rendered(replace(example_status(), script_progress=ScriptProgress(ProgressUnit.STEPS, 310, 600, True)))
+    text = rendered(replace(example_status(), progress=ScriptProgress(ProgressUnit.STEPS, 310, 600, True)))
     assert "the run: step 310 of 600 (51%)" in text
     assert "samples" not in text
 

@@ -54,16 +54,6 @@ def test_time_left_loss_and_speed_of_a_run_are_not_known_without_a_target_or_any
     assert to_json(replace(status, members=(*unknown[1:], status.members[0])))["run_samples_per_s"] == 4210
 
 
-def test_status_of_an_earlier_version_has_its_problem_in_its_own_words() -> None:
-    plain = json.loads(json.dumps(to_json(example_status())))
-    del plain["findings"]
-    for member in plain["members"]:
-        del member["problem_kind"]
-    status = from_json(plain | {"problem": "the disk is full"})
-    assert status.problem == "the disk is full"
-    assert [problem["remedy"] for problem in to_json(status)["problems"]][:2] == [None, None]  # type: ignore[attr-defined]
-
-
 def test_everything_known_of_a_member_and_all_that_is_logged_is_told() -> None:
     logged = (Logged("eval/loss", 0.5, 90), Logged("grad_norm", math.inf, 99))
     told = json.loads(json.dumps(to_json(replace(example_status(), logged=logged))))
@@ -76,9 +66,7 @@ def test_everything_known_of_a_member_and_all_that_is_logged_is_told() -> None:
     assert told["members"][0]["device"] is None
 
 
-def test_the_speed_up_on_the_clock_stands_beside_worth_whose_keys_earlier_versions_check() -> None:
+def test_the_speed_up_on_the_clock_stands_beside_worth() -> None:
     told = to_json(example_status())
     assert (told["worth"], told["clock_speed_up"]) == ({"gain": 1.75, "speed_up": 1.5, "fraction": 0.5}, 1.25)
     assert str(from_json(told).worth).startswith("1.2 times")
-    del told["clock_speed_up"]  # as in the status of an earlier version
-    assert str(from_json(told).worth).startswith("1.5 times")
