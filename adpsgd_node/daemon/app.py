@@ -10,7 +10,6 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +51,7 @@ from adpsgd_node.daemon.script.supervise import (
 from adpsgd_node.daemon.script.typed_command import RELAYED_VARIABLE, TYPED_VARIABLE
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH, log_last_line
 from adpsgd_node.errors import AdpsgdError, PoisonedError, TrainerError
-from adpsgd_node.ids import Address
+from adpsgd_node.ids import RELEASE, Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.net.emulation import slowed
@@ -169,9 +168,7 @@ class App:
             factor=config.handicap.link_factor(config.name),
             bytes_per_s=config.handicap.link_bytes_per_s,
         )
-        self._metrics = Metrics(
-            version=version("adpsgd-node"), run=config.run, node=config.name, algorithm=choice(config.algorithm)
-        )
+        self._metrics = Metrics(version=RELEASE, run=config.run, node=config.name, algorithm=choice(config.algorithm))
         self._message_checks = MessageChecks(self._metrics, lambda: self._bound_address)
         if config.tracker is not None:
             check_installed(config.tracker)
