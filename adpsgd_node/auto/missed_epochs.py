@@ -72,6 +72,11 @@ class MissedEpochs:
         if not self._is_updated:
             self._update()
 
+    @property
+    def may_lack_best(self) -> bool:
+        """Whether the run's best model may be of a missed epoch, and is not in a file that this script shares."""
+        return bool(self.gaps) and not self._loop.memory.has_score_of_other
+
     def script_keeps_best(self, *, has_saved: bool) -> bool:
         """Return whether the script has a best score and a model for it, as the data for its restart shows.
 

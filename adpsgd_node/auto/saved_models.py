@@ -200,7 +200,7 @@ class SavedModels:
         from adpsgd_node.trainer.node import announced_epochs
         from adpsgd_node.trainer.reporting.warning import warn
 
-        if self.missed is None or not self.missed.gaps:
+        if self.missed is None or not self.missed.may_lack_best:
             return
         has_saved = bool(self._models) or any(self._may_be_model(save.path) for save in self._others)
         goes_back = bool(self._other_weights(self._models[-1] if self._models else None, even_if_agreed=True))

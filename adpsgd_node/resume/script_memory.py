@@ -34,6 +34,7 @@ from adpsgd_node.resume.files.journal import BESIDE, KEPT_FOLDER
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.model_files import is_model, series_of
 from adpsgd_node.resume.snapshot import (
+    BEST_SNAPSHOT_FILE,
     MAX_DATA_BYTES,
     SNAPSHOT_FILE,
     Snapshot,
@@ -128,6 +129,8 @@ class ScriptMemory:
         """Whether `remember` is to be called."""
         self.request = host.header.save_state
         """The daemon's last request for a checkpoint that `remember` has seen."""
+        self.has_score_of_other = False
+        """Whether the script has taken the best score of another node, whose best model's file it shares."""
         self._host = host
         self._thread = os.getpid(), threading.get_ident()
         self._began_s = time.monotonic()
@@ -154,6 +157,8 @@ class ScriptMemory:
         self._undo = contextlib.ExitStack()
         self._files = self._watch_files(host.folder) if host.folder else None
         stored = self._read(self._files) if self._files else None
+        if self._files is not None:
+            self._files.learn(others=host.other_folders, earlier=stored.stamps if stored else ())
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
@@ -175,22 +180,27 @@ class ScriptMemory:
         if WATCHED.files is None:
             self._undo.callback(setattr, WATCHED, "files", None)
         files = files_at_join(folder, leads=self._host.leads)
-        files.share(self._host.other_folders)
         files.before_access, files.on_change = self._before_file_access, self._on_change
         atexit.register(self._at_exit)
         return files
 
     def _read(self, files: KeptFiles) -> Snapshot | None:
-        path = files.folder / SNAPSHOT_FILE
-        try:
-            if snapshot := read_snapshot(files.folder):
-                files.snapshot_ns = path.stat().st_mtime_ns
-        except (OSError, ValueError) as error:
+        snapshot, failure = None, ""
+        for name in (SNAPSHOT_FILE, BEST_SNAPSHOT_FILE):
+            try:
+                snapshot = read_snapshot(files.folder, name)
+                if snapshot is not None:
+                    files.snapshot_ns = (files.folder / name).stat().st_mtime_ns
+                    break
+            except (OSError, ValueError) as error:
+                failure = failure or f"cannot read {files.folder / name}: {error}"
+        if failure and snapshot:
+            self._warn(f"{failure}. The script gets its best score, and its history up to its best model, from a copy")
+        elif failure:
             self._warn(
-                f"cannot read {path}: {error}. The script's best score and history begin again. The node keeps a copy "
-                "of each earlier model that the script replaces"
+                f"{failure}. The script's best score and history begin again. The node keeps a copy of each earlier "
+                "model that the script replaces"
             )
-            return None
         return None if snapshot and snapshot.writer == _process() and self._host.is_later_stage else snapshot
 
     # Taking snapshots
@@ -247,7 +257,7 @@ class ScriptMemory:
             files.routine -= set(map(series_of, best_files.paths_of(new)))
             new.texts = variables.texts_in(list(new.stamps)) if variables else {}
             try:
-                write_snapshot(files.folder, new)
+                write_snapshot(files.folder, new, has_new_best=not set(changed).isdisjoint(best_files.paths_of(new)))
             except OSError as error:
                 files.problems.append(
                     f"cannot write {files.folder / SNAPSHOT_FILE}: {error.strerror}. After a restart, the script's "
@@ -636,6 +646,7 @@ class ScriptMemory:
                 files.adopt(path)
             stamps = self._last.stamps | {path: source.stamps[path] for path in paths}
             self._last = replace(self._last, values=variables.capture(), best_files=source.best_files, stamps=stamps)
+            self.has_score_of_other = True
             self._host.inform(f"the script has the best score with which another node has saved {paths[0]}")
             return True
         return False

@@ -12,8 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from adpsgd_node.source.loop_data import Role
+from adpsgd_node.system.file_sync import write_atomically
 
 SNAPSHOT_FILE = "variables.json"
+BEST_SNAPSHOT_FILE = "variables-at-best.json"
+"""A synced copy of the snapshot that has followed the latest best model, for a `SNAPSHOT_FILE` that is lost."""
 FORMAT = 1
 MAX_DATA_BYTES = 4 << 20
 """Most data of a script that is kept for a restart, in about its stored size."""
@@ -88,17 +91,21 @@ class Snapshot:
     """The number of files that the script had written."""
 
 
-def write_snapshot(folder: Path, snapshot: Snapshot) -> None:
-    """Replace the snapshot. Like the script's own files, it is not synced to the disk. Raises `OSError`."""
+def write_snapshot(folder: Path, snapshot: Snapshot, *, has_new_best: bool) -> None:
+    """Replace the snapshot. Like the script's own files, it is usually not synced to the disk. Raises `OSError`."""
+    text = json.dumps({"format": FORMAT, **vars(snapshot)}, default=vars, separators=(",", ":"))
     temporary = folder / f".{SNAPSHOT_FILE}.tmp"
-    temporary.write_text(json.dumps({"format": FORMAT, **vars(snapshot)}, default=vars, separators=(",", ":")))
+    temporary.write_text(text)
     temporary.replace(folder / SNAPSHOT_FILE)
+    if has_new_best:
+        with write_atomically(folder / BEST_SNAPSHOT_FILE) as file:
+            file.write(text.encode())
 
 
-def read_snapshot(folder: Path) -> Snapshot | None:
+def read_snapshot(folder: Path, name: str = SNAPSHOT_FILE) -> Snapshot | None:
     """Return the snapshot; None if there is none. Raises `OSError`, or `ValueError` if it cannot be used."""
     try:
-        with (folder / SNAPSHOT_FILE).open("rb") as file:
+        with (folder / name).open("rb") as file:
             stored = json.loads(file.read(MAX_FILE_BYTES))
         if (version := stored.pop("format")) != FORMAT:
             raise ValueError(f"it has format {version}, and this version reads format {FORMAT}")

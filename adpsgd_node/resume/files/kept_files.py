@@ -280,18 +280,25 @@ class KeptFiles:
             self._add(opened.path)
         self._maps = {path: _state_of_map(path) for path in mapped_files() & self.record.before_training}
 
-    def share(self, others: Iterable[Path]) -> None:
-        """Protect the files that other nodes record, and bring back those that the script has destroyed so far.
+    def learn(self, *, others: Iterable[Path], earlier: Iterable[str] = ()) -> None:
+        """Protect further files of the training, and bring back those that the script has destroyed so far.
 
         others: the `SCRIPT_FOLDER` of each of the run's other nodes on this volume.
+        earlier: files of earlier starts, which a damaged record may lack.
         """
         self.shared.update(*map(files_of_training, others))
+        for path in [path for path in earlier if path not in self.earlier]:
+            self._is_restart = True
+            self.earlier.add(path)
+            self.protected.add(path)
+            self._add(path)
         self.open_files.flush()
         self._read_own()
         uses = self.open_files.uses()
         for path, kept in list(self.displaced.of_catching_up):
             is_as_left = not os.path.lexists(path) or self.own.is_unchanged(path)
-            can_come_back = path in self.shared and is_as_left and uses.get(path, Use.LOG) is Use.LOG
+            is_of_training = path in self.shared or path in self.earlier
+            can_come_back = is_of_training and is_as_left and uses.get(path, Use.LOG) is Use.LOG
             logs = [opened for opened in self.open_files.named() if opened.path == path]
             if can_come_back and self.displaced.give_back(path, kept):
                 self.own.discard(path)

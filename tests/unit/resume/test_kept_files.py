@@ -462,7 +462,7 @@ def test_the_files_that_another_node_records_come_back_also_from_before_the_join
         os.mkdir("out")
         with open("out/log", "w") as log:
             as_node(files.joined, leads=True)
-            as_node(files.share, record_of_other_node(tmp_path, "out/best.pt", "out/log"))
+            as_node(files.learn, others=record_of_other_node(tmp_path, "out/best.pt", "out/log"))
             torch.save(2, "out/best.pt")
             assert torch.load("out/best.pt") == 1, "the other script may load it at any moment"
             as_node(files.release)

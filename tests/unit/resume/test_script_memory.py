@@ -412,7 +412,10 @@ def test_a_late_script_that_cannot_see_the_other_node_keeps_its_best_model_and_w
     assert str(kept) in desk.warnings[0]
 
 
-@pytest.mark.parametrize("names", [["variables.json"], ["written.jsonl"], ["variables.json", "written.jsonl"]])
+SNAPSHOTS = ["variables.json", "variables-at-best.json"]
+
+
+@pytest.mark.parametrize("names", [SNAPSHOTS[:1], ["written.jsonl"], SNAPSHOTS, [*SNAPSHOTS, "written.jsonl"]])
 @pytest.mark.parametrize("damage", ["emptied", "cut", "removed"])
 def test_no_damaged_record_costs_the_best_model(desk: Desk, names: list[str], damage: str) -> None:
     desk.start(WORSE_THEN_BETTER, stop=55)
@@ -422,4 +425,5 @@ def test_no_damaged_record_costs_the_best_model(desk: Desk, names: list[str], da
     assert best == of_file
     copies = [*Path().glob("best*.pt"), *desk.kept.with_name("kept-files").rglob("best.pt")]
     assert 0.5 in map(torch.load, copies)
+    assert (best == 0.5) == (len(names) == 1)
     assert best == 0.5 or any("kept as" in warning for warning in desk.warnings)
