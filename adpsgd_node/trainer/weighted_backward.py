@@ -49,11 +49,13 @@ def backward_with(
     try:
         listed = [one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]]
         trained = list(dict(zip(map(id, listed), listed, strict=True)).values())  # two optimizers may share one
+        without_gradient = [parameter for parameter in trained if parameter.grad is None]
         _multiply_gradients(trained, 1 / weight)
         try:
             with _checking(trained) if _check_is_due(trained) else contextlib.nullcontext():
                 backward(tensors, *given, **named)
         finally:  # a script may go on after running out of memory
+            _separate_gradients(without_gradient)
             _multiply_gradients(trained, weight)
     finally:
         _weighting.release()
@@ -73,6 +75,25 @@ def backward_weight(weight: float, optimizers: Iterable[Any]) -> Iterator[None]:
         yield
     finally:
         undo()
+
+
+def _separate_gradients(parameters: Sequence[Tensor]) -> None:
+    """Copy each new gradient that shares memory with another, as that memory would get the weight twice.
+
+    Autograd keeps a view as a gradient without copying it, so `row[None] + column[None]` gives both parameters the same
+    memory (pytorch/pytorch#34082). Such a gradient is dense, so its address and its size show where it lies.
+    """
+    spans = [
+        (gradient.get_device(), gradient.data_ptr(), gradient.nbytes, index)
+        for index, parameter in enumerate(parameters)
+        if type(gradient := parameter.grad) is Tensor and gradient.layout is torch.strided
+    ]
+    taken_until = (-1, 0)
+    for device, start, size, index in sorted(spans):
+        if (device, start) < taken_until:
+            parameters[index].grad = cast("Tensor", parameters[index].grad).clone()
+        else:
+            taken_until = device, start + size
 
 
 def _multiply_gradients(parameters: Sequence[Tensor], factor: float) -> None:

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from adpsgd_node.trainer.weighted_backward import backward_weight
+from adpsgd_node.trainer.weighted_backward import backward_weight, backward_with
 
 
 def weighted(weight, *parameters):
@@ -54,3 +54,14 @@ def test_a_gradient_with_a_graph_has_the_weight_in_that_graph():
         for _ in range(2):
             parameter.square().backward(create_graph=True)
     assert (parameter.grad.item(), torch.autograd.grad(parameter.grad, parameter)[0].item()) == (8, 8)
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+@pytest.mark.parametrize("overlap", ["whole", "part"])
+def test_gradients_that_share_memory_get_the_weight_once(overlap, passes) -> None:
+    row, column = torch.nn.Parameter(torch.ones(4)), torch.nn.Parameter(torch.ones(4 if overlap == "whole" else 2))
+    optimizer = torch.optim.SGD([row, column], lr=0.1)
+    for _ in range(passes):
+        padded = column if overlap == "whole" else torch.cat([torch.ones(2), column])
+        backward_with(4.0, [optimizer], torch.autograd.backward, (row[None] + padded[None]).square().sum())
+    assert {*row.grad.tolist(), *column.grad.tolist()} == {4.0 * 4 * passes}
