@@ -27,6 +27,7 @@ import torch
 
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume import best_files, other_scripts
+from adpsgd_node.resume.better_models import BetterModels
 from adpsgd_node.resume.files.aside_file import Change
 from adpsgd_node.resume.files.earlier_folders import EarlierFolders
 from adpsgd_node.resume.files.file_watch import WATCHED, files_at_join, patch
@@ -162,6 +163,9 @@ class ScriptMemory:
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
+        self._better: BetterModels | None = None
+        if self._files is not None:
+            self._better = BetterModels(self._files.folder, self._stored.values, self._files.problems)
         self._older_setup: Snapshot | None = None
         """The part of the snapshot that the script's own checkpoint has not replaced; see `_keep_loaded_values`."""
         self._first_best: list[Value] = []
@@ -181,6 +185,7 @@ class ScriptMemory:
             self._undo.callback(setattr, WATCHED, "files", None)
         files = files_at_join(folder, leads=self._host.leads)
         files.before_access, files.on_change = self._before_file_access, self._on_change
+        files.before_undo = self._keep_better_models
         atexit.register(self._at_exit)
         return files
 
@@ -249,6 +254,8 @@ class ScriptMemory:
                 values=[one for one in values if one.place[-1] not in point.counters],
                 files=len(files.record.in_training),
             )
+            if self._better is not None:
+                self._better.drop_superseded(last.values, new.values)
             best_files.note_files(new, last, changed)
             best_files.note_logs(new, last, files.logs.copy())
             self._hidden_scores.note(new, changed)
@@ -408,12 +415,21 @@ class ScriptMemory:
     def _note_replayed_files(self, files: KeptFiles) -> set[str]:
         """Find the files of the replay's own best score, and return all that it has changed since the last call."""
         recent = files.take_recent()
+        self._keep_better_models(recent)
         if self._first_best and not (recent - files.created).isdisjoint(best_files.paths_of(self._stored)):
             self._has_rewritten_best = True
         if self._variables is not None and self._repeats_own_epochs(files):
             with self._reading_script():
                 self._replayed_best.note(recent & files.created, self._variables.capture)
         return recent
+
+    def _keep_better_models(self, recent: Collection[str]) -> None:
+        """Keep the models among the replay's latest files if they have a better score than the stored one."""
+        is_replay = self.is_catching_up and self._files is not None and self._files.protects
+        can_read = self._thread == (os.getpid(), threading.get_ident()) and self._sees_variables()
+        if is_replay and can_read and self._host.leads and self._better is not None and self._variables is not None:
+            with self._reading_script():
+                self._better.note(recent, self._variables.capture)
 
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
         # A script that has replayed an epoch after resuming no longer has the data of its own checkpoint.
@@ -719,6 +735,9 @@ class ScriptMemory:
             self._end_catching_up(files)
         if self._phase is Phase.TRAINING:
             files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
+            files.before_undo = lambda _: None
+            for line in self._better.take_notes() if self._better else ():
+                self._host.inform(line)
             self._undo.close()
 
     def _at_exit(self) -> None:

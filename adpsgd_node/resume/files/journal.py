@@ -22,7 +22,7 @@ import itertools
 import os
 import threading
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from adpsgd_node.resume.files.aside_file import (
@@ -35,8 +35,10 @@ from adpsgd_node.resume.files.aside_file import (
     note_of,
     stamp_of,
 )
+from adpsgd_node.resume.files.model_files import is_model, series_of
 from adpsgd_node.resume.files.open_files import OpenFiles, Use, mapped_files
 from adpsgd_node.resume.files.withdrawn_files import WithdrawnFiles
+from adpsgd_node.resume.snapshot import read_snapshot
 from adpsgd_node.system.file_sync import sync_folder
 
 KEPT_FOLDER = "kept-files"
@@ -253,6 +255,17 @@ class Journal:
 
     # Keeping both versions
 
+    def keep_replayed(self, series: Collection[str]) -> None:
+        """Keep the last model that the replay has saved in each of these series of names; see `series_of`."""
+        saved: dict[str, str] = {}
+        for path in sorted(filter(os.path.isfile, self.paths), key=lambda path: stamp_of(path)[1:2]):
+            file = self.find(path) if series_of(path) in series else None
+            if file is not None and stamp_of(path) == file.sealed_stamp() and is_model(path):
+                saved[series_of(path)] = path
+        for path in saved.values():
+            with contextlib.suppress(OSError):  # putting the earlier files back comes first
+                self._keep_copy(path, path)
+
     def _keep_present(self, file: AsideFile) -> None:
         self.problems.append(
             f"{file.path} is put back as it was before the script's restart. The node cannot tell who has written it "
@@ -329,9 +342,18 @@ def put_all_back(folder: Path) -> list[str]:
     """Undo the replay of a script that has ended, and return the warnings. folder: the node's `SCRIPT_FOLDER`."""
     journal = Journal(folder, None)
     journal.adopt()
+    journal.keep_replayed(_best_series(folder))
     journal.undo(journal.paths)
     journal.withdrawn.clear()
     return journal.problems
+
+
+def _best_series(folder: Path) -> set[str]:
+    """Return the series of the script's best models. A replay's may be better, but its score is lost."""
+    with contextlib.suppress(OSError, ValueError):  # the script reports a damaged snapshot
+        if (snapshot := read_snapshot(folder)) is not None:
+            return {series_of(path) for paths in snapshot.best_files.values() for path in paths}
+    return set()
 
 
 def new_kept_folder(folder: Path) -> Path:

@@ -89,6 +89,8 @@ class KeptFiles:
         """The files that may be gone without the script's knowledge. If it removes one of them, that succeeds."""
         self.before_access: Callable[[], None] = lambda: None
         """Is called before the script opens or changes a file, while files are protected."""
+        self.before_undo: Callable[[Collection[str]], None] = lambda _: None
+        """Is called before changes are undone, with the files that `take_recent` would return."""
         self.on_change: Callable[[Change], None] = lambda _: None
         self.fetch_missing: Callable[[str], bool] = lambda _: False
         """Is called if the script cannot read a file, as that is missing; returns whether the file has been made."""
@@ -426,6 +428,7 @@ class KeptFiles:
     def _undo(self, paths: Collection[str]) -> None:
         if paths:
             self.open_files.flush()
+            self.before_undo(self._recent.copy())
             self.journal.undo(paths)
 
     def _accept(self, paths: Collection[str]) -> None:

@@ -25,6 +25,7 @@ from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.journal import KEPT_FOLDER, put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, WrittenFiles, written_files
+from adpsgd_node.resume.snapshot import Snapshot, write_snapshot
 
 as_node = eval("lambda call, *given, **named: call(*given, **named)", {"__name__": "adpsgd_node.resume.test"})
 
@@ -499,3 +500,17 @@ def test_the_open_that_ipython_has_taken_for_its_cells_is_replaced(monkeypatch) 
     monkeypatch.setattr("adpsgd_node.resume.files.file_watch._patched", set())
     with patch(os):
         assert shell.io_open is open
+
+
+def test_a_kill_keeps_the_replays_best_model_as_its_score_is_unknown(start, tmp_path: Path) -> None:
+    start(skips=False).joined(leads=True)
+    for name in ("best.pt", "last.pt"):
+        torch.save("earlier", name)
+    snapshot = Snapshot(best_files={"best": [os.path.realpath("best.pt")]})
+    as_node(write_snapshot, tmp_path / SCRIPT_FOLDER, snapshot, has_new_best=False)
+    start()
+    for name in ("best.pt", "last.pt"):
+        torch.save("replayed", name)
+    start()
+    assert torch.load("best.pt") == torch.load("last.pt") == "earlier"
+    assert {path.name: torch.load(path) for path in (tmp_path / KEPT_FOLDER).glob("*/*")} == {"best.pt": "replayed"}

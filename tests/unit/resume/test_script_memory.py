@@ -427,3 +427,29 @@ def test_no_damaged_record_costs_the_best_model(desk: Desk, names: list[str], da
     assert 0.5 in map(torch.load, copies)
     assert (best == 0.5) == (len(names) == 1)
     assert best == 0.5 or any("kept as" in warning for warning in desk.warnings)
+
+
+BEST_FORMS = {
+    "in place": "best = float('inf')\n{loop}    if loss < best:\n"
+    "        torch.save(loss, 'best.pt')\n        best = loss",
+    "numbered": "best = 0\n{loop}    if 1 / loss > best:\n"
+    "        torch.save(loss, f'{{at}}.pt')\n        best = 1 / loss",
+    "from None": "best = None\n{loop}    if best is None or loss < best:\n        best = loss\n"
+    "        torch.save(loss, 'best.pt')",
+}
+
+
+@pytest.mark.parametrize("form", BEST_FORMS)
+@pytest.mark.parametrize(("lowest_at", "expected"), [(44, [0.6]), (60, [])], ids=["stays the best", "is beaten later"])
+def test_a_replay_that_beats_the_stored_best_leaves_a_copy(desk: Desk, form: str, lowest_at: int, expected: list):
+    source = BEST_FORMS[form].format(loop=f"{EPOCHS}    loss = (5 + abs(progress() - {lowest_at})) / 10\n")
+    desk.start(source, stop=45)
+    desk.start(source, before=45)
+    assert [torch.load(path) for path in desk.kept.parent.glob("kept-files/*/*")] == expected
+    assert not desk.warnings
+
+
+def test_a_replay_with_a_worse_model_leaves_no_copy(desk: Desk) -> None:
+    desk.start(PLAIN, stop=45)
+    desk.start(PLAIN, before=45)
+    assert not list(desk.kept.parent.glob("kept-files/*"))
