@@ -375,8 +375,7 @@ class BestModels:
         peer was only busy, or has sent a part of the file.
         """
         schema = model_buffer.layout.schema
-        # The file's name stands in `tensors` so that a node of an earlier release refuses: no tensor has that name.
-        request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, tensors=(BEST_FILE,), best=best.key)
+        request = FetchRequest(PROTOCOL_VERSION, self._run_id, schema, best=best.key)
         had_bytes = _size_bytes(part)
         try:
             await fetch_file(self._transport, call_address(peer), request, part, _most_bytes(tensors))

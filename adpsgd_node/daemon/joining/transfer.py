@@ -228,7 +228,7 @@ async def receive_parts(
             "bytes"
         )
     kept = header.first_part * header.chunk_bytes
-    if kept not in (0, request.first_part * PART_BYTES):
+    if kept != request.first_part * PART_BYTES:
         raise WireError(f"the peer begins with part {header.first_part}, not with part {request.first_part}")
     await in_thread(partial(file.truncate, start + kept))
     for index in range(header.first_part, header.chunk_count):

@@ -22,13 +22,13 @@ from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.best import Best, Choice, best_of
 from adpsgd_node.core.run.run_state import Run, RunState, Target
-from adpsgd_node.daemon.joining import best_models, donor, transfer
+from adpsgd_node.daemon.joining import best_models, transfer
 from adpsgd_node.daemon.joining.best_models import BestModels
 from adpsgd_node.daemon.joining.donor import MAX_FETCHES
 from adpsgd_node.daemon.joining.transfer import PART_BYTES
 from adpsgd_node.errors import DisagreementError, StreamBrokenError
 from adpsgd_node.ids import Address, NodeId
-from adpsgd_node.wire.model import FetchChunk, FetchFrame, FetchHeader, decode_fetch
+from adpsgd_node.wire.model import FetchChunk, FetchFrame, FetchHeader
 from adpsgd_node.wire.trainer import Evaluated
 from support.checkpoint_bench import LONG_S
 from support.donor_group import RUN, DonorGroup, DonorNode
@@ -165,17 +165,12 @@ def breaks_once(giver: DonorNode) -> None:
     giver.tamper = tamper
 
 
-@pytest.mark.parametrize(("earlier_version", "parts"), [(False, [0, 1, 2]), (True, [0, 0, 1, 2])])
-async def test_after_a_break_only_the_rest_is_sent_unless_the_peer_is_of_an_earlier_version(
-    group: DonorGroup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, earlier_version: bool, parts: list[int]
-) -> None:
+async def test_after_a_break_only_the_rest_is_sent(group: DonorGroup, tmp_path: Path) -> None:
     giver, best = await owner(group, tmp_path, 2.0)
     breaks_once(giver)
-    if earlier_version:  # it does not know the field
-        monkeypatch.setattr(donor, "decode_fetch", lambda data: replace(decode_fetch(data), first_part=0))
     path = await joiner(group, tmp_path / "z", patience_s=LONG_S).fetch(best, giver.model_buffer, MODEL)
     assert filecmp.cmp(path, giver.folder / BEST_FILE, shallow=False)
-    assert giver.given == parts
+    assert giver.given == [0, 1, 2]
 
 
 async def test_after_a_break_another_node_sends_the_rest(group: DonorGroup, tmp_path: Path) -> None:
