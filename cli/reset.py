@@ -12,8 +12,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from adpsgd_node.checkpoint.lease import Claim
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
-from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder, reset_run
+from adpsgd_node.checkpoint.run_folder import RunFolder, leased_folders, read_folder, reset_run
 from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
@@ -92,7 +93,7 @@ async def _is_running(transport: object, address: Address, run_id: RunId, source
 def check_stopped(folders: Sequence[RunFolder], network: NetworkConfig) -> None:
     """Raise `AdpsgdError` if a node of the run of these folders is running. `network` has the run's key."""
     run = folders[0].record.run_id
-    if busy := [str(folder.path) for folder in folders if folder.in_use]:
+    if busy := [str(folder.path) for folder in folders if folder.in_use and not _reserve(folder)]:
         raise AdpsgdError(
             f"a running node of run {run!r} uses {', '.join(busy)}: stop this node first, with `adpsgd-node drain`"
         )
@@ -101,6 +102,14 @@ def check_stopped(folders: Sequence[RunFolder], network: NetworkConfig) -> None:
             f"nodes of run {run!r} are still running: {', '.join(live)}. First stop each of these nodes, with "
             "`adpsgd-node drain` on the node's machine"
         )
+
+
+def _reserve(folder: RunFolder) -> bool:
+    """Reserve a folder that seems to be in use; return False if its node does renew its lease."""
+    try:
+        return all(Claim(path).reserve() for path in leased_folders(folder.path, folder.checkpoints))
+    except OSError:
+        return False
 
 
 def reset_folders(folders: Sequence[RunFolder]) -> Iterator[tuple[RunFolder, Path | None]]:
@@ -156,9 +165,14 @@ def _mark_as_reset(nodes: Sequence[NodeConfig]) -> None:
 
     A machine that joins others stores none: it cannot check that their run has stopped.
     """
+    from adpsgd_cli.up.stored_node import find_nodes  # late: `runs` must not import gRPC
+
     if joins_others(nodes):
         return
+    # The new run must replace those of other nodes on the volume, or a later machine would continue one of them.
+    beside = find_nodes(nodes[0], per_gpu=False) if nodes[0].output is None else []
+    state = RunState(generation=1 + max((other.generation for other in beside if other.samples), default=0))
     for node in nodes:
         with contextlib.suppress(OSError):  # the node reports a folder that it cannot write to
             if read_folder(node.folder, lambda _: None) is None:  # files of another run stay as they are
-                write_run(node.folder, RunRecord(run_id=RunId(node.run), state=RunState(generation=1)))
+                write_run(node.folder, RunRecord(run_id=RunId(node.run), state=state))

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, is_config_of_transformers
 from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
-from adpsgd_node.checkpoint.lock import is_locked, lock_file
+from adpsgd_node.checkpoint.lease import Claim, is_held, is_reserved
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write_run
-from adpsgd_node.checkpoint.store import LOCK_FILE, Checkpoint, Store
+from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId
@@ -47,7 +47,7 @@ class RunFolder:
     checkpoint: Checkpoint | None
     """The newest one that looks complete."""
     in_use: bool
-    """Whether a running node uses the folder."""
+    """Whether a running node seems to use the folder: its lease has not expired."""
 
     @property
     def samples(self) -> int:
@@ -60,6 +60,15 @@ class RunFolder:
         """Whether the run has reached its end."""
         has_final_model = self.model is not None and self.model.run_progress.samples >= self.samples
         return (self.record.state.finished or has_final_model) and self.record.open_revision is None
+
+
+def leased_folders(output: Path, checkpoints: Path | None) -> list[Path]:
+    """Return the folders whose leases a node holds, that of its checkpoints first.
+
+    Other machines may not see a node's `--checkpoints`, so the output folder always has a lease in the usual place.
+    """
+    usual = output / CHECKPOINTS
+    return [usual] if checkpoints is None or checkpoints.resolve() == usual.resolve() else [checkpoints, usual]
 
 
 def find_folders(top: Path, on_error: Callable[[CheckpointError], None]) -> Iterator[RunFolder]:
@@ -94,11 +103,14 @@ def reset_run(folder: RunFolder, generation: int, warn: Callable[[str], None]) -
     Raises `CheckpointError` if a running node uses the folder, or `OSError`.
     """
     checkpoints = folder.checkpoints
-    checkpoints.mkdir(parents=True, exist_ok=True)
-    lock = lock_file(checkpoints / LOCK_FILE)
-    if lock is None:
-        raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
-    with contextlib.closing(lock):
+    with contextlib.ExitStack() as leases:
+        for path in leased_folders(folder.path, checkpoints):
+            claim = Claim(path)
+            if is_reserved(path):  # for the node that this command starts next
+                continue
+            if (lease := claim.acquire()) is None:
+                raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
+            leases.callback(lease.close)
         for problem in put_all_back(checkpoints / SCRIPT_FOLDER):
             warn(problem)
         aside = move_aside(folder.path, checkpoints)
@@ -112,7 +124,7 @@ def reset_run(folder: RunFolder, generation: int, warn: Callable[[str], None]) -
 def move_aside(output: Path, checkpoints: Path, *, results: bool = True) -> Path | None:
     """Move a run's checkpoints, and with `results` its other files, aside. Returns their new folder, if there are any.
 
-    Checkpoints are moved one by one, because their folder also holds the node's lock. Nothing is deleted. Raises
+    Checkpoints are moved one by one, because their folder also holds the node's lease. Nothing is deleted. Raises
     `OSError`; files moved before the error stay moved, and another call moves the others.
     """
     files = [path for path in _listed(output) if results and _is_result(path)]
@@ -175,7 +187,7 @@ def read_folder(
         record=record or RunRecord(run_id=run_id),
         model=model if model is not None and model.run_id == run_id else None,
         checkpoint=checkpoint,
-        in_use=is_locked(store.folder / LOCK_FILE),
+        in_use=any(map(is_held, leased_folders(path, store.folder))),
     )
 
 

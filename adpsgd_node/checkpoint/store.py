@@ -7,7 +7,7 @@
         beside.json       has those of further files, which the manifest cannot list; may be missing
     .tmp-8a1f.../         a checkpoint being written; renamed to its number once all its files are synced
     .trainer/             here the trainer writes its part, which is then moved into the checkpoint
-    .lock                 locked by the daemon that writes here; without file locks it has .lock-000001 (`lock.py`)
+    .lease-000001, .lock  keep the folder for the daemon that writes here (`lease.py`)
 
 A checkpoint is used if its manifest is valid and belongs to this run and model, and its files have the sizes and
 digests in the manifest. Any other is reported with its path and the reason, and the one before it is tried.
@@ -27,7 +27,7 @@ from typing import TypeVar
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.disk import FileWriter
 from adpsgd_node.checkpoint.extra_files import SPEC_FILE
-from adpsgd_node.checkpoint.lock import Lock, lock_file
+from adpsgd_node.checkpoint.lease import Claim, Lease
 from adpsgd_node.checkpoint.manifest import (
     LIST_FILE,
     MANIFEST_FILE,
@@ -50,7 +50,6 @@ from adpsgd_node.system.file_sync import sync_folder
 
 TEMPORARY = ".tmp-"
 TRAINER_FOLDER = ".trainer"
-LOCK_FILE = ".lock"
 NUMBER_DIGITS = 6
 ALWAYS_LISTED = (RUN_FILE, SPEC_FILE)
 """Further files that a checkpoint has if it has any."""
@@ -136,7 +135,7 @@ class Store:
     def __init__(self, folder: Path, keep: int) -> None:
         self.folder = folder
         self._keep = keep
-        self._lock: Lock | None = None
+        self._lease: Lease | None = None
         self._device = 0
         """Device number of the folder's disk."""
 
@@ -145,19 +144,15 @@ class Store:
         """The folder in which the trainer writes its part of a checkpoint."""
         return self.folder / TRAINER_FOLDER
 
-    def open(self) -> list[Path]:
-        """Lock the folder, and remove the incomplete checkpoints in it. Returns their paths.
+    def open(self, on_lost: Callable[[], object] = lambda: None) -> list[Path]:
+        """Take the folder's lease, and remove the incomplete checkpoints in it. Returns their paths.
+
+        on_lost: is called, from any thread, when another node is found to have taken the folder.
 
         Raises `ConfigError` if the folder cannot be written to, or another node uses it.
         """
+        self._lease = claim_folder(self.folder, on_lost)
         try:
-            self.folder.mkdir(parents=True, exist_ok=True)
-            self._lock = lock_file(self.folder / LOCK_FILE)
-            if self._lock is None:
-                raise ConfigError(
-                    f"another node already writes its checkpoints to {self.folder}: start this node with another "
-                    "folder for --output, and also for --checkpoints if you use this option"
-                )
             abandoned = sorted(path for path in self.folder.iterdir() if path.name.startswith(TEMPORARY))
             for path in abandoned:
                 shutil.rmtree(path)
@@ -166,56 +161,36 @@ class Store:
             self.trainer_folder.mkdir()
             self._device = self.folder.stat().st_dev
         except OSError as error:
-            raise ConfigError(
-                f"cannot write checkpoints to {self.folder} ({error.strerror or error}): start this node with another "
-                "folder for --checkpoints"
-            ) from None
+            raise _unwritable(self.folder, error) from None
         return abandoned
 
     def recreate_folder(self) -> bool:
         """Create the folder again if somebody has removed it. Returns whether that was necessary. Raises `OSError`.
 
         If the folder's disk is no longer mounted, the folder is not created: it would fill the disk below the mount
-        point. If another node has taken over the folder, this raises until that node ends.
+        point. This also raises if another node has taken the folder.
         """
         if self.trainer_folder.is_dir():
-            if self._lock is None or not self._lock.holds():
-                self._lock_again(
-                    if_taken="another node has written to this folder while this node was suspended or could not reach "
-                    "the folder"
-                )
+            self.check_held()
             return False
         above = next(path for path in (self.folder, *self.folder.absolute().parents) if path.exists())
         if above.stat().st_dev != self._device:
             raise OSError(errno.ENODEV, "the disk of this folder is no longer mounted")
-        self.trainer_folder.mkdir(parents=True, exist_ok=True)
-        self._lock_again(
-            if_taken="the folder was deleted and created again, and another node writes to this folder now"
-        )
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self.check_held()
+        self.trainer_folder.mkdir(exist_ok=True)
         return True
 
-    def _lock_again(self, *, if_taken: str) -> None:
-        """Lock the folder again. Raises `OSError` with the text `if_taken` if another node has locked it."""
-        self.close()
-        self._lock = lock_file(self.folder / LOCK_FILE)
-        if self._lock is None:
-            raise OSError(errno.EBUSY, if_taken)
-
-    def _check_held(self) -> None:
-        """Raise `OSError` if another node has taken over the folder, and so may have changed what is in it."""
-        if self._lock is not None and not self._lock.holds():
+    def check_held(self) -> None:
+        """Raise `OSError` if another node has taken the folder, and so may have changed what is in it."""
+        if self._lease is not None and not self._lease.holds():
             raise OSError(errno.EBUSY, "another node writes to this folder now")
 
-    @property
-    def by_lease(self) -> bool:
-        """Whether the folder is locked by a lease, because its file system has no locks."""
-        return self._lock is not None and self._lock.by_lease
-
     def close(self) -> None:
-        """Unlock the folder. May be called again."""
-        if self._lock is not None:
-            self._lock.close()
-            self._lock = None
+        """Release the folder's lease. May be called again."""
+        if self._lease is not None:
+            self._lease.close()
+            self._lease = None
 
     def paths(self) -> list[Path]:
         """Return the folders of all checkpoints, the newest first, even of damaged ones."""
@@ -250,7 +225,7 @@ class Store:
 
     def publish(self, folder: Path) -> Path:
         """Rename a finished draft to the next number, and return its new path. Raises `OSError`."""
-        self._check_held()
+        self.check_held()
         number = max((int(path.name) for path in self.paths()), default=0) + 1
         path = self.folder / f"{number:0{NUMBER_DIGITS}}"
         folder.rename(path)
@@ -312,7 +287,7 @@ class Store:
             if checkpoint not in kept and furthest is not None and checkpoint.manifest.run_progress <= furthest
         ]
         if surplus:
-            self._check_held()
+            self.check_held()
         for path in surplus:
             # Rename first: a crash while deleting then leaves a temporary folder, not an incomplete checkpoint.
             abandoned = self.folder / f"{TEMPORARY}{uuid.uuid4().hex}"
@@ -393,15 +368,28 @@ class Draft:
             shutil.rmtree(self._folder)
 
 
-def wait_for_lease(folder: Path) -> None:
-    """Wait until the lease of another machine on a folder has expired, or was seen to be renewed.
+def claim_folder(folder: Path, on_lost: Callable[[], object] | None) -> Lease:
+    """Take the lease of a node's folder. May wait for the lease of a vanished machine to expire. Raises `ConfigError`.
 
-    `Store.open` waits too, but would block an event loop for up to half a minute.
+    on_lost: as for `Claim.acquire`; None: only reserve the folder, so that the next call does not wait.
     """
-    with contextlib.suppress(OSError):  # `Store.open` reports it
-        lock = lock_file(folder / LOCK_FILE)
-        if lock is not None:
-            lock.close()
+    try:
+        lease = Claim(folder).reserve() if on_lost is None else Claim(folder).acquire(on_lost)
+    except OSError as error:
+        raise _unwritable(folder, error) from None
+    if lease is None:
+        raise ConfigError(
+            f"another node already writes its checkpoints to {folder}: start this node with another --name, or with "
+            "another folder for --output and --checkpoints if you use these options"
+        )
+    return lease
+
+
+def _unwritable(folder: Path, error: OSError) -> ConfigError:
+    return ConfigError(
+        f"cannot write checkpoints to {folder} ({error.strerror or error}): start this node with another folder for "
+        "--checkpoints"
+    )
 
 
 def _read(path: Path, but: str = "") -> Checkpoint:

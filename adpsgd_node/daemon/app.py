@@ -13,8 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
-from adpsgd_node.checkpoint.store import wait_for_lease
+from adpsgd_node.checkpoint.address_file import write_address
+from adpsgd_node.checkpoint.run_folder import leased_folders
+from adpsgd_node.checkpoint.store import claim_folder
 from adpsgd_node.config import supports_control_sequences, wants_color
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
 from adpsgd_node.daemon.config.private_folder import hide_run_from_git
@@ -31,6 +32,7 @@ from adpsgd_node.daemon.leaving.next_step import next_step
 from adpsgd_node.daemon.lifecycle.conclusion import Conclusion
 from adpsgd_node.daemon.lifecycle.join_timeout import watch_join
 from adpsgd_node.daemon.lifecycle.last_message import log_next_step, read_files, warn_of_disk
+from adpsgd_node.daemon.lifecycle.lost_folder import start_again
 from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
 from adpsgd_node.daemon.lifecycle.script_runner import ScriptRunner
 from adpsgd_node.daemon.membership.identity import BootFile
@@ -50,7 +52,7 @@ from adpsgd_node.daemon.script.supervise import (
 )
 from adpsgd_node.daemon.script.typed_command import RELAYED_VARIABLE, TYPED_VARIABLE
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH, log_last_line
-from adpsgd_node.errors import AdpsgdError, PoisonedError, TrainerError
+from adpsgd_node.errors import AdpsgdError, CheckpointError, NameInUseError, PoisonedError, TrainerError
 from adpsgd_node.ids import RELEASE, Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer.header import Command
@@ -211,6 +213,8 @@ class App:
                 self._log.notice(SSH_HINT)
             self._start()
             await self._node.watch.until(self._must_end)
+            if isinstance(self._node.fatal_error, NameInUseError):  # the node with its name may have its folder, too
+                await in_thread(self._node.checkpointing.check_leases)
             if self._defect is None:
                 if self._stop.asked:
                     self._why = f"{TOLD_TO_LEAVE} ({self._stop.cause})"
@@ -270,8 +274,9 @@ class App:
     async def _build(self) -> None:
         """Create the parts of the node, and listen for other nodes."""
         config = self._config
-        checkpoints = config.checkpoint.checkpoints or config.folder / CHECKPOINTS
-        await in_thread(partial(wait_for_lease, checkpoints))  # before serving, as peers ask for the newest checkpoint
+        folders = leased_folders(config.folder, config.checkpoint.checkpoints)
+        # First, as this may wait for a lease to expire, which a node must not do while it serves its peers.
+        reservations = [await in_thread(partial(claim_folder, folder, None)) for folder in folders]
         reached = await advertised_address(config.network)
         boots = BootFile(config.folder)
         # The node needs the bound address, and the server the node's handlers. No request is served before both exist.
@@ -284,7 +289,12 @@ class App:
         self._node = DaemonNode(
             config, boots, advertised, self._transport, self._credentials, self._metrics, self._tasks
         )
-        self._node.checkpointing.open(asyncio.get_running_loop().time())  # now, as peers ask for the newest checkpoint
+        loop = asyncio.get_running_loop()
+        # now, as peers ask for the newest checkpoint
+        self._node.checkpointing.open(loop.time(), on_lost=lambda: loop.call_soon_threadsafe(self._leave_folder))
+        for reservation in reservations:
+            reservation.close()
+        write_address(config.folder, advertised)
         await self._node.run_store.open()
         exposed = self._credentials.exposed(config.network.listen)
         self._metrics.set_insecure(insecure=exposed)
@@ -463,6 +473,21 @@ class App:
             + next_step(self._again, finished=False, failed=False)
         )
         self._writer.close(timeout_s=LEAST_GRACE_S)
+
+    def _leave_folder(self) -> None:
+        """Stop at once, as another node has taken this one's folder, and start again in a new one if that is wanted."""
+        config = self._config
+        if self._supervisor is not None:
+            self._supervisor.kill()
+        self._node.checkpointing.close()
+        why = f"another node has taken the folder {config.folder} while this node was suspended or could not reach it"
+        code = config.unfinished_exit_code if self._stop.asked else CheckpointError.exit_code
+        self._record_end(code, why)
+        if self._starter is None and not self._stop.asked:
+            start_again(config.folder)
+        with contextlib.suppress(OSError):  # not by the log, whose file is in that folder
+            print(f"adpsgd-node: {why}: start this node again", file=sys.stderr, flush=True)
+        os._exit(code)
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Handle an exception in a timer or reader as a bug; other reports of asyncio are only logged."""

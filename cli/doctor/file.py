@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import tempfile
 import time
@@ -10,7 +11,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_node.checkpoint.lock import has_locks
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token
 from adpsgd_node.daemon.config.settings import NetworkConfig, NodeConfig
 from adpsgd_node.daemon.runtime.disk import check_writable
@@ -85,6 +85,7 @@ def _try_checkpoint_operations(folder: Path) -> None:
 
         operations: dict[str, Callable[[], object]] = {
             "append to a file": append,
+            "set the time of a file": lambda: os.utime(draft / "old"),
             "replace a file": lambda: (draft / "new").replace(draft / "old"),
             "rename a folder": lambda: draft.rename(Path(name, "complete")),
             "delete a folder": lambda: shutil.rmtree(Path(name, "complete")),
@@ -100,12 +101,12 @@ def _try_checkpoint_operations(folder: Path) -> None:
 
 
 def _check_folder(name: str, option: str, folder: Path) -> CheckResult:
-    """Check that a folder can be written to, synced and locked; remove it again if it did not exist."""
+    """Check that a folder can be written to and synced; remove it again if it did not exist."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     try:
         check_writable(folder)
         _try_checkpoint_operations(folder)
-        synced, locks = can_sync(folder), has_locks(folder)
+        synced = can_sync(folder)
     except ConfigError as error:
         return CheckResult(name, Severity.FAILED, str(error))
     except OSError as error:
@@ -117,11 +118,6 @@ def _check_folder(name: str, option: str, folder: Path) -> CheckResult:
             with contextlib.suppress(OSError):  # another process has written to it meanwhile
                 path.rmdir()
     fact = f"{folder} is writable"
-    if not locks:
-        fact += (
-            "; its file system has no file locks, so mount this folder with the same options on all machines that "
-            "use it"
-        )
     if synced:
         return CheckResult(name, Severity.FINE, fact)
     fix = f"if that matters, choose a folder on a local disk or NFS with {option}"

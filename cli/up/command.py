@@ -25,6 +25,7 @@ import typer
 from adpsgd_cli.up.script_source import source_of, with_imports
 from adpsgd_node.config import JOIN_VARIABLE, compose, config_path, given_settings, join_text, settings
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.lifecycle.lost_folder import pop_lost_folder
 from adpsgd_node.daemon.run.next_commands import again_command, as_options, child_variables
 from adpsgd_node.daemon.script.identity import LAUNCHERS, entry_point, find_command, find_module, script_file
 from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE
@@ -221,18 +222,27 @@ def up(
     typed, given = given, dict(with_token_or_invitation(file, given, join, invite=invite))
     node_config = compose(NodeConfig, file, given)
     warnings: list[str] = []
-    if joins:
+    lost = pop_lost_folder()
+    if lost is not None:
+        from adpsgd_cli.up.new_host import after_loss
+
+        moved, warning = after_loss(node_config, lost)
+        given, warnings = given | moved | {"drop_own_model": False}, [warning]
+        node_config = compose(NodeConfig, file, given)
+    elif joins:
         from adpsgd_cli.up.joining import token_warnings
 
         warnings = token_warnings(join)
         if "name" not in given_settings(NodeConfig, file, given):
             given["name"] = _name_in_run(node_config, _added(typed, given))
             node_config = compose(NodeConfig, file, given)
-    elif _has_other_folders(node_config, per_gpu=per_gpu):
+    elif _has_folders(node_config, per_gpu=per_gpu):
         from adpsgd_cli.up.new_host import choose_name
 
-        is_named = "name" in given_settings(NodeConfig, file, given)
-        chosen = choose_name(node_config, is_named=is_named, per_gpu=per_gpu)
+        is_child = TYPED_VARIABLE in os.environ  # of `--per-gpu` or `--detach`, whose parent has made the choice
+        is_named = is_child or "name" in given_settings(NodeConfig, file, given)
+        may_copy = not (is_child or fresh or node_config.checkpoint.drop_own_model)
+        chosen = choose_name(node_config, is_named=is_named, per_gpu=per_gpu, may_copy=may_copy)
         warnings = [chosen.warning] if chosen.warning else []
         if chosen.name != node_config.name:  # `--invite` then finds the key that belongs to that node's folder
             given = dict(with_token_or_invitation(file, typed | {"name": chosen.name}, join, invite=invite))
@@ -244,7 +254,8 @@ def up(
         how = _Start(invite=invite, fresh=fresh, per_gpu=per_gpu, detach=detach)
         raise typer.Exit(_start_children(file, given, command, child_variables(from_token), how))
     again = again_command(node_config, from_token)
-    _reset_if_wanted([node_config], command, fresh=fresh)
+    if lost is None:
+        _reset_if_wanted([node_config], command, fresh=fresh)
 
     gc.disable()  # imports leave no garbage, and looking for it takes a sixth of the time
     from adpsgd_node.daemon.app import run  # late: --help must not import gRPC
@@ -254,11 +265,11 @@ def up(
     raise typer.Exit(run(node_config, command, trainer_fd, notes=notes + warnings, invites=invite, again=again))
 
 
-def _has_other_folders(config: NodeConfig, *, per_gpu: bool) -> bool:
-    """Return whether a node with another name would have its folder where there is one already."""
+def _has_folders(config: NodeConfig, *, per_gpu: bool) -> bool:
+    """Return whether there are folders of nodes to choose from."""
     if config.output is not None and not per_gpu:  # that folder does not depend on the name
         return False
-    return any(path.name != config.name for path in (config.output or config.folder.parent).glob("*/"))
+    return any((config.output or config.folder.parent).glob("*/"))
 
 
 class _Start(NamedTuple):

@@ -212,12 +212,23 @@ def _stored_names(config: NodeConfig) -> list[str]:
 
 def stored_name(folder: Path, host: str) -> str:
     """Return the name that a node of this host has stored in a folder; empty if none has."""
+    stored_host, name = _read_name(folder)
+    return name if stored_host == host else ""
+
+
+def last_host(folder: Path) -> str:
+    """Return the host whose node has last stored its name in a folder; empty if none has."""
+    return _read_name(folder)[0]
+
+
+def _read_name(folder: Path) -> tuple[str, str]:
+    """Return the host and the node that a folder names; empty texts if its file is missing or damaged."""
     try:
-        line, _ = read_text(folder / NAME_FILE, MAX_FILE_BYTES).split("\n", 1)  # a cut line may hold another name
-        stored_host, name = line.split()
+        text = read_text(folder / NAME_FILE, MAX_FILE_BYTES)
+        host, name = text.split()
     except (OSError, ValueError):
-        return ""
-    return name if stored_host == host and valid_name(name) else ""
+        return "", ""
+    return (host, name) if text.endswith("\n") and valid_name(name) else ("", "")
 
 
 async def _ask_run(config: NodeConfig) -> str:

@@ -1,58 +1,38 @@
-"""Choose the name and the folder with which a machine of a new host name continues the run on its volume.
+"""Choose and reserve the name and the folder with which a machine continues the run on its volume.
 
-A node's name and folder follow its host's name, which a launcher changes whenever it replaces the machine. So a node
-without a folder of its own takes the name and the folder of a stopped node, and is then that node's next start.
+A node's name and folder follow its host's name, which a launcher changes whenever it replaces the machine. But what a
+volume holds belongs to the run. So a node takes the first of these whose lease it gets:
+
+1. the folder that its host has last used, if that holds training;
+2. the folder of a stopped node, the furthest first; it is then that node's next start, under that node's name;
+3. a new folder. Unless a seed has the run's training, the node copies the furthest checkpoint beside it.
+
+A node with `--name` considers only its own folder.
 """
 
 from __future__ import annotations
 
-import asyncio
-import random
-import re
-from dataclasses import dataclass
+import contextlib
+import itertools
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_cli.up.joining import store_name, stored_name
-from adpsgd_node.checkpoint.lock import has_locks, lock_file
-from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
-from adpsgd_node.daemon.config.credentials import credentials_of
+from adpsgd_cli.up.joining import last_host, store_name
+from adpsgd_cli.up.stored_node import Answers, StoredNode, ask_running, find_nodes
+from adpsgd_node.checkpoint.continuation import copy_training
+from adpsgd_node.checkpoint.lease import WATCH_S, Claim
+from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, RunFolder, read_folder
+from adpsgd_node.config import runtime_dir
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.membership.resolve import SeedResolver
-from adpsgd_node.daemon.run.other_start import ask_without_joining
-from adpsgd_node.errors import ConfigError, TransportError, WireError
-from adpsgd_node.ids import Address, valid_name
-from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.settings.address import parse_seed
-from adpsgd_node.system.shared_locks import are_locks_shared
-from adpsgd_node.wire.model import OfferResponse
+from adpsgd_node.daemon.control.node_files import socket_path
+from adpsgd_node.errors import CheckpointError, ConfigError
+from adpsgd_node.ids import numbered_name
+from adpsgd_node.system.file_lock import is_locked
 
-CLAIM_FILE = ".claim"
-"""Locked by the machine that takes a folder, so that machines which start together take different ones."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoredNode:
-    """The folder of one node, or with `--per-gpu` those of one machine's nodes."""
-
-    name: str
-    folders: list[RunFolder]
-
-    @property
-    def path(self) -> Path:
-        return self.folders[0].path
-
-    @property
-    def samples(self) -> int:
-        return max(folder.samples for folder in self.folders)
-
-    @property
-    def generation(self) -> int:
-        """How often the run was reset."""
-        return max(folder.record.state.generation for folder in self.folders)
-
-    @property
-    def in_use(self) -> bool:
-        return any(folder.in_use for folder in self.folders)
+MAX_NEW_NAMES = 1024
+"""Most numbered names that are tried for a new folder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,130 +41,201 @@ class NameChoice:
     warning: str = ""
 
 
-def choose_name(config: NodeConfig, *, is_named: bool, per_gpu: bool) -> NameChoice:
-    """Return the name under which a node starts. Raises `ConfigError` if only the user can know which is right.
+def choose_name(config: NodeConfig, *, is_named: bool, per_gpu: bool, may_copy: bool) -> NameChoice:
+    """Return the name under which a node starts, and reserve its folders. Raises `ConfigError`.
 
     is_named: whether the user has given `config.name`; otherwise it is the host's.
+    may_copy: whether a folder without training gets that of the run's other folders.
     """
-    own, stored = NameChoice(config.name), _stored_nodes(config, per_gpu=per_gpu)
-    if any(node.name == config.name and (node.samples or node.in_use) for node in stored):
-        return own
-    for node in [] if is_named else stored:
-        if stored_name(node.path, config.name) == node.name and not node.in_use:  # taken at an earlier start
-            return NameChoice(node.name)
-
-    candidates = _of_present_run(stored)
-    if not candidates or candidates[0].name == config.name:
-        return own
-    newest = candidates[0]
-    if is_named:
-        return own if config.network.seeds or not newest.samples else NameChoice(config.name, _left_unused(newest))
-
-    answers = asyncio.run(_ask_seeds(config)) if config.network.seeds else []
-    if any(_has_caught_up(answer, newest) for answer in answers):
-        return own
-    # The folder of a running node is not locked here if it is a copy from that node's machine.
-    running = {_machine_of(answer.source.name, per_gpu=per_gpu) for answer in answers}
-    for node in candidates:
-        is_free = node.name not in running and not node.in_use
-        has_other_layout = per_gpu and node.path.name == node.name  # no node of a GPU would have that folder
-        if is_free and not has_other_layout and _claim(node, config):
-            return NameChoice(node.name, _taken(node, config))
-    seed_has_folder = any(node.name in running for node in candidates)
-    return own if seed_has_folder else NameChoice(config.name, _none_is_free(newest))
+    return _Volume(config, per_gpu=per_gpu).choose(is_named=is_named, may_copy=may_copy)
 
 
-def _stored_nodes(config: NodeConfig, *, per_gpu: bool) -> list[StoredNode]:
-    """Return the nodes of the run that have their folders beside this node's."""
-    found: dict[str, list[RunFolder]] = {}
-    for path in sorted((config.output or config.folder.parent).glob("*/")):
-        try:
-            folder = read_folder(path, lambda _: None)  # a node reports its own damaged files
-        except OSError:  # another user's folder
-            continue
-        name = _machine_of(path.name, per_gpu=per_gpu)
-        if folder is not None and folder.record.run_id == config.run and valid_name(name):
-            found.setdefault(name, []).append(folder)
-    return [StoredNode(name, folders) for name, folders in found.items()]
+class _Volume:
+    """The folders among which a starting node chooses."""
+
+    def __init__(self, config: NodeConfig, *, per_gpu: bool) -> None:
+        self._config = config
+        self._per_gpu = per_gpu
+        self._stored = find_nodes(config, per_gpu=per_gpu)
+        generation = max((node.generation for node in self._stored), default=0)
+        self._present = [node for node in self._stored if node.generation == generation]
+        """The nodes that hold the run since its last reset."""
+        self._trained = [node for node in self._present if node.samples]
+        self._claims: dict[str, list[Claim]] = {}
+        """For each name, the attempts to get its folders; empty if a folder cannot be read."""
+
+    def choose(self, *, is_named: bool, may_copy: bool) -> NameChoice:
+        host = self._config.name
+        if self._runs_here() and (is_named or last_host(self._first_folder(host)) in ("", host)):
+            return NameChoice(host)  # the daemon refuses to start a second time
+        if is_named:
+            return self._choose_named(may_copy=may_copy)
+        usable = [node for node in self._stored if self._has_layout(node)]
+        own = sorted((node for node in usable if node.host == host), key=lambda node: node.name != host)
+        others = [node for node in usable if node in self._present and node not in own]
+        others.sort(key=lambda node: not (node.name == host and node.samples))
+        for node in own:
+            if node.samples and self._reserve(node.name):
+                return NameChoice(node.name)
+
+        for node in [*own, *others]:
+            self._watch(node.name)  # their leases expire together
+        answers = ask_running(self._config, others) if others or self._trained else Answers()
+        running = answers.names(per_gpu=self._per_gpu)
+        others = [node for node in others if node.name not in running]  # its folder here may be a copy
+        others = [node for node in others if not answers.belongs_to_another_start(node)]
+        # Without training, the own folder still has what the script has recorded, so it is left only for a better one.
+        is_needed = bool(self._trained) and not answers.seed_has(self._trained[0])
+        needed = [node for node in others if node.samples and is_needed]
+        taken = next((node for node in [*needed, *own, *others] if self._reserve(node.name)), None)
+        name = self._reserve_new(running) if taken is None else taken.name
+        _note_host(self._first_folder(name) if taken is None else taken.path, host, name)
+
+        warnings = [_takes_place(taken, host)] if taken is not None and taken not in own and name != host else []
+        if may_copy and is_needed and (taken is None or not taken.samples):
+            warnings.append(self._copy_training(name))
+        return NameChoice(name, ". ".join(filter(None, warnings)))
+
+    def _choose_named(self, *, may_copy: bool) -> NameChoice:
+        name = self._config.name
+        if not self._reserve(name):
+            return NameChoice(name)  # the daemon says why it cannot have the folder
+        has_training = any(node.name == name and node.samples for node in self._stored)
+        if has_training or not self._trained or not may_copy:
+            return NameChoice(name)
+        if ask_running(self._config, []).seed_has(self._trained[0]):
+            return NameChoice(name)
+        return NameChoice(name, self._copy_training(name))
+
+    def _runs_here(self) -> bool:
+        """Return whether a node of the wanted name runs on this machine."""
+        name = self._first_folder(self._config.name).name
+        return is_locked(socket_path(runtime_dir(), self._config.run, name).with_suffix(".lock"))
+
+    def _has_layout(self, node: StoredNode) -> bool:
+        """Return whether a node of this start could have these folders: that of a GPU has the GPU in its name."""
+        return not self._per_gpu or any(folder.path.name != node.name for folder in node.folders)
+
+    def _first_folder(self, name: str) -> Path:
+        """Return the output folder of the node with this name, or with `--per-gpu` that of its first GPU."""
+        return (self._config.output or self._config.folder.parent) / (f"{name}-gpu0" if self._per_gpu else name)
+
+    def _watch(self, name: str) -> list[Claim]:
+        """Begin to watch the leases of a name's folders, unless that was done."""
+        if name not in self._claims:
+            stored = [folder.path for node in self._stored if node.name == name for folder in node.folders]
+            folders = {self._first_folder(name), *(path for path in stored if path.name != name)}
+            try:
+                self._claims[name] = [Claim(folder / CHECKPOINTS) for folder in sorted(folders)]
+            except OSError:
+                self._claims[name] = []
+        return self._claims[name]
+
+    def _reserve(self, name: str) -> bool:
+        """Reserve all folders of a name; return False if another node has one, or this user cannot write there."""
+        claims = self._watch(name)
+        if (wait_s := max((claim.wait_s for claim in claims), default=0.0)) >= WATCH_S / 2:
+            print(f"adpsgd-node: waiting up to {wait_s:.0f} s to see whether {name} still runs", file=sys.stderr)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as reserved:
+            for claim in claims:
+                if (lease := claim.reserve()) is None:
+                    return False
+                reserved.callback(lease.close)
+            reserved.pop_all()
+            return bool(claims)
+        return False
+
+    def _reserve_new(self, running: set[str]) -> str:
+        """Reserve a folder that holds no run, and return its name: the host's, or a numbered one if that is taken."""
+        used = running | {node.name for node in self._stored if self._has_layout(node)}
+        for name in _names_for(self._config.name):
+            if name not in used and (self._reserve(name) or not self._claims[name]):
+                return name  # the daemon reports a folder that cannot be created
+        return self._config.name
+
+    def _copy_training(self, name: str) -> str:
+        """Copy the run's furthest checkpoint into the folder of this name; return what to tell the user."""
+        output, checkpoints = self._first_folder(name), self._config.checkpoint.checkpoints
+        if checkpoints is not None and self._per_gpu:
+            checkpoints /= output.name
+        folders = [folder for node in self._trained for folder in node.folders if folder.samples]
+        source = _copy(self._config, sorted(folders, key=lambda folder: -folder.samples), output, checkpoints)
+        if source is None:
+            return ""
+        return (
+            f"this node has no checkpoint of its own, so it has copied that of {source.path}, and continues the run "
+            f"{self._config.run!r}. To train another model, give another --run; to start this run again, --fresh"
+        )
 
 
-def _machine_of(name: str, *, per_gpu: bool) -> str:
-    return re.sub(r"-gpu\d+$", "", name) if per_gpu else name
+def after_loss(config: NodeConfig, lost: Path) -> tuple[dict[str, object], str]:
+    """Reserve a new folder for a node whose folder another node has taken. Raises `ConfigError`.
 
-
-def _of_present_run(stored: list[StoredNode]) -> list[StoredNode]:
-    """Return the nodes that hold the run since its last reset, or hold that reset; the furthest comes first."""
-    generation = max((node.generation for node in stored), default=0)
-    present = [node for node in stored if node.generation == generation and (node.samples or generation)]
-    return sorted(present, key=lambda node: -node.samples)
-
-
-def _has_caught_up(answer: OfferResponse, node: StoredNode) -> bool:
-    """Return whether a running peer has all the training that a folder holds, or a run that has replaced it."""
-    return answer.has_model and (answer.run.generation, answer.trained_samples) >= (node.generation, node.samples)
-
-
-async def _ask_seeds(config: NodeConfig) -> list[OfferResponse]:
-    """Ask each seed once what it has, and return the answers of those that belong to the run."""
-    transport = GrpcTransport(Address("127.0.0.1:0"), credentials=credentials_of(config.network, config.name))
-    resolver = SeedResolver([parse_seed(seed) for seed in config.network.seeds], random.Random())
-
-    async def ask(seed: Address) -> OfferResponse | None:
-        try:
-            return await ask_without_joining(transport, seed, config)
-        except (TransportError, WireError):  # the node reports that when it joins
-            return None
-
-    try:
-        seeds = (await resolver.resolve())[0] if resolver.needed else resolver.plain
-        return [answer for answer in await asyncio.gather(*map(ask, seeds)) if answer is not None]
-    finally:
-        resolver.close()
-        await transport.close(grace_s=0.0)
-
-
-def _claim(node: StoredNode, config: NodeConfig) -> bool:
-    """Reserve a folder that no node has locked, until this process ends; return False if another machine was quicker.
-
-    Raises `ConfigError` if the missing lock does not prove that the folder's node has stopped.
+    Returns the settings that lead to the new folder, and a warning.
     """
-    choices = (
-        f"If {node.name} has stopped, continue its training with --name {node.name}, and give each further machine "
-        f"another name. To leave that folder alone, give --name {config.name}"
-    )
-    try:
-        # Without any locks, nodes use leases, which all machines see.
-        if has_locks(node.path) and not are_locks_shared(node.path):
+    output, checkpoints = config.output, config.checkpoint.checkpoints
+    for number in range(2, MAX_NEW_NAMES):
+        name = numbered_name(config.name, number)
+        moved = replace(config, name=name, output=None if output is None else _numbered(output, number))
+        try:
+            if not moved.folder.exists() and Claim(moved.folder / CHECKPOINTS).reserve():
+                break
+        except OSError as error:
             raise ConfigError(
-                f"{node.path} holds the run {config.run!r}, but this machine cannot tell whether another one still "
-                f"trains there, as the file system may not share its locks. Nothing was changed. {choices}"
-            )
-        if lock_file(node.path / CLAIM_FILE) is None:
-            return False
-        store_name(node.path, config.name, node.name)
-    except OSError as error:
+                f"another node has taken the folder {lost}, and this node cannot create {moved.folder} in its place "
+                f"({error.strerror}): start this node with another folder for --output"
+            ) from None
+    checkpoints = None if checkpoints is None else _numbered(checkpoints, number)
+    _note_host(moved.folder, config.name, name)
+    source = read_folder(lost, lambda _: None)
+    if source is not None and source.samples and source.record.run_id == config.run:
+        _copy(config, [source], moved.folder, checkpoints)
+    settings: dict[str, object] = {"name": name}
+    for key, folder in ("output", moved.output), ("checkpoints", checkpoints):
+        if folder is not None:
+            settings[key] = str(folder)
+    return settings, (
+        f"another node has taken the folder {lost} while this node was suspended or could not reach it, so this node "
+        f"has started again as {name}, with the folder {moved.folder}"
+    )
+
+
+def _numbered(folder: Path, number: int) -> Path:
+    return Path(f"{folder.resolve()}-{number}")
+
+
+def _names_for(host: str) -> Iterator[str]:
+    return itertools.chain([host], (numbered_name(host, number) for number in range(2, MAX_NEW_NAMES)))
+
+
+def _note_host(folder: Path, host: str, name: str) -> None:
+    """Note in a folder which host uses it, unless its name says so."""
+    if (last_host(folder) or name) != host:
+        with contextlib.suppress(OSError):  # the host then finds the folder as that of a stopped node
+            store_name(folder, host, name)
+
+
+def _copy(config: NodeConfig, sources: Sequence[RunFolder], output: Path, checkpoints: Path | None) -> RunFolder | None:
+    """Copy the training of one of these folders, and return that folder; None if `--checkpoints` holds training.
+
+    Raises `ConfigError`.
+    """
+    own = read_folder(output, lambda _: None, checkpoints)
+    if own is not None and (own.samples or own.record.run_id != config.run):
+        return None
+    try:
+        if checkpoints is not None and Claim(checkpoints).reserve() is None:
+            return None  # the daemon says that another node uses the folder
+        return copy_training(sources, output, checkpoints or output / CHECKPOINTS)
+    except (CheckpointError, OSError) as error:
         raise ConfigError(
-            f"{node.path} holds the run {config.run!r}, but this node cannot write there: {error.strerror}. {choices}"
+            f"{sources[0].path} holds the training of the run {config.run!r}, but this node cannot copy it ({error}), "
+            "and would begin untrained. Give --seeds with a node that trains the run, or --fresh to start the run again"
         ) from None
-    return True
 
 
-def _taken(node: StoredNode, config: NodeConfig) -> str:
+def _takes_place(node: StoredNode, host: str) -> str:
     return (
         f"this machine has no checkpoint under its host name, so it takes the place of the stopped node {node.name}, "
-        f"with its folder {node.path}. To keep a machine apart from such folders, give --name {config.name}"
-    )
-
-
-def _left_unused(node: StoredNode) -> str:
-    return (
-        f"this node starts the run untrained, although {node.path} has {node.samples} samples of its training. To "
-        f"continue from there, stop this node, and start it with --name {node.name}"
-    )
-
-
-def _none_is_free(node: StoredNode) -> str:
-    return (
-        f"{node.path} holds this run, but is in use, or was written without --per-gpu, so this node gets a new folder. "
-        "Unless --seeds leads to a node of the run, this node starts the run untrained"
+        f"with its folder {node.path}. To keep a machine apart from such folders, give --name {host}"
     )

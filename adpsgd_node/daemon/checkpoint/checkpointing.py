@@ -7,11 +7,14 @@ import contextlib
 import errno
 import random
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from adpsgd_node.checkpoint.from_model import FinishedModel, checkpoint_from_model
+from adpsgd_node.checkpoint.lease import Lease
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
-from adpsgd_node.checkpoint.store import Checkpoint, Store
+from adpsgd_node.checkpoint.run_folder import leased_folders
+from adpsgd_node.checkpoint.store import Checkpoint, Store, claim_folder
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext, TrainerWait
 from adpsgd_node.daemon.checkpoint.final_model_writer import FinalModelWriter
@@ -67,6 +70,8 @@ class Checkpointing:
         self._metrics = metrics
         self._output = folder
         self._store = Store(config.checkpoints or folder / "checkpoints", config.checkpoint_keep)
+        self._further_leases: list[Lease] = []
+        """With `--checkpoints`, the lease of the output folder."""
         self._writer = CheckpointWriter(context, self._store)
         self._busy = asyncio.Lock()
         """Held while a checkpoint is written: there is one at a time."""
@@ -80,19 +85,18 @@ class Checkpointing:
         self._problem = ""
         """Why the last checkpoint could not be written; empty if it was."""
 
-    def open(self, now: float) -> None:
-        """Lock the folder and find its checkpoints. Raises `ConfigError` when the folder cannot be used."""
-        for path in self._store.open():
+    def open(self, now: float, on_lost: Callable[[], object] = lambda: None) -> None:
+        """Take the leases of the node's folders, and find its checkpoints. Raises `ConfigError` if that fails.
+
+        on_lost: is called, from any thread, when another node is found to have taken one of the folders.
+        """
+        _, *further = leased_folders(self._output, self._config.checkpoints)
+        self._further_leases = [claim_folder(folder, on_lost) for folder in further]
+        for path in self._store.open(on_lost):
             self._log.info(
                 "no action needed: removed an incomplete checkpoint, which this node was writing when it last ended. "
                 "Older checkpoints are kept",
                 path=path,
-            )
-        if self._store.by_lease:
-            self._log.info(
-                "no action needed: the disk of the checkpoint folder does not support file locks, so this node uses a "
-                "lease file to keep other nodes from writing to the folder",
-                folder=self.folder,
             )
         self._warn_of_unsynced()
         self.restorer.open()
@@ -125,8 +129,17 @@ class Checkpointing:
             )
 
     def close(self) -> None:
-        """Unlock the folder. May be called again."""
+        """Release the leases. May be called again."""
         self._store.close()
+        for lease in self._further_leases:
+            lease.close()
+
+    def check_leases(self) -> None:
+        """Find out now, and not at the next renewal, whether another node has taken a folder. Blocks."""
+        with contextlib.suppress(OSError):
+            self._store.check_held()
+            for lease in self._further_leases:
+                lease.holds()
 
     @property
     def folder(self) -> Path:

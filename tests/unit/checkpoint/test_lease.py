@@ -1,160 +1,209 @@
-"""A lease keeps a second process out of a folder without locks, whatever process stands still or dies, and when."""
+"""A lease keeps a second process out of a folder, whatever process stands still or dies, and when."""
 
 from __future__ import annotations
 
 import errno
 import fcntl
 import os
+import shutil
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from adpsgd_node.checkpoint import lock as lock_module
-from adpsgd_node.checkpoint.lock import CONFIRM_S, EXPIRES_S, Lease, acquire, is_held, is_locked, lock_file
+from adpsgd_node.checkpoint import lease as lease_module
+from adpsgd_node.checkpoint import lease_holder
+from adpsgd_node.checkpoint.lease import EXPIRES_S, RENEW_S, RESTART_S, WATCH_S, Claim, Lease, is_held
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import ConfigError
-from support.checkpoints import RUN, Crash, manifest_of, model_buffer_of, write
+from support.checkpoints import RUN, manifest_of, model_buffer_of, write
+from support.leases import Clock, as_machine, lease_file, virtual_clock
 
-
-class Clock:
-    """Time that passes only while somebody waits, and what happens meanwhile."""
-
-    def __init__(self) -> None:
-        self.waited_s = 0.0
-        self.meanwhile: Callable[[], object] = lambda: None
-
-    def sleep(self, seconds: float) -> None:
-        self.waited_s += seconds
-        self.meanwhile()
+HOLD = """
+import sys
+from pathlib import Path
+from adpsgd_node.checkpoint.lease import Claim
+assert Claim(Path(sys.argv[1])).acquire()
+print("holds", flush=True)
+sys.stdin.read()
+"""
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
-    monkeypatch.setattr(lock_module.time, "sleep", clock.sleep)
-    return clock
+    return virtual_clock(monkeypatch)
 
 
 @pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / ".lock"
+def take(tmp_path: Path) -> Iterator[Callable[..., Lease]]:
+    with ExitStack() as leases:
+
+        def taken(on_lost: Callable[[], object] = lambda: None) -> Lease:
+            lease = Claim(tmp_path).acquire(on_lost)
+            assert lease is not None
+            leases.callback(lease.close)
+            return lease
+
+        yield taken
 
 
 def failing(code: int) -> Mock:
     return Mock(side_effect=OSError(code, os.strerror(code)))
 
 
-def on_another_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have what follows run on another machine than what came before."""
-    monkeypatch.setattr(lock_module, "_machine", lambda: ("another", "pid:[1]"))
+def make_older(folder: Path, age_s: float) -> None:
+    renewed = lease_file(folder).stat().st_mtime - age_s
+    os.utime(lease_file(folder), (renewed, renewed))
 
 
-def leases(path: Path) -> list[str]:
-    return sorted(each.name for each in path.parent.iterdir())
+def hold_in_a_process(folder: Path, before: str = "") -> subprocess.Popen[bytes]:
+    words = [sys.executable, "-c", before + HOLD, str(folder)]
+    holder = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    assert holder.stdout is not None
+    assert holder.stdout.readline() == b"holds\n"
+    return holder
 
 
-def taken(path: Path) -> Lease:
-    found = acquire(path)
-    assert found is not None
-    return found
-
-
-def test_a_second_process_is_kept_out_until_the_first_gives_the_lease_back(path: Path, clock: Clock) -> None:
-    first = taken(path)
-    assert is_held(path)
-    assert acquire(path) is None
+def test_a_second_process_is_kept_out_until_the_first_releases_the_lease(tmp_path, clock, take) -> None:
+    first = take()
+    clock.renewed.append(tmp_path)
+    assert is_held(tmp_path)
+    assert Claim(tmp_path).acquire() is None
     first.close()
     assert not first.holds()
-    assert not is_held(path)
-    second = taken(path)
-    assert second.holds()
-    second.close()
-    assert clock.waited_s == 0
-    assert leases(path) == [".lock-000002"]
-
-
-def test_a_process_of_this_machine_that_was_killed_is_known_to_be_gone_at_once(path: Path, clock: Clock) -> None:
-    code = "import os, sys; from adpsgd_node.checkpoint.lock import acquire; from pathlib import Path\n"
-    code += "assert acquire(Path(sys.argv[1])); print('holds', flush=True); sys.stdin.read()"
-    with subprocess.Popen(
-        [sys.executable, "-c", code, str(path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as holder:
-        assert holder.stdout is not None
-        assert holder.stdout.readline() == b"holds\n"
-        assert acquire(path) is None
-        assert is_held(path)
-        holder.kill()
-        holder.wait()
-        assert not is_held(path)
-        taken(path).close()
-    assert clock.waited_s == 0
+    assert not is_held(tmp_path)
+    waited_s = clock.now
+    assert take().holds()
+    assert clock.now == waited_s
+    assert [path.name for path in tmp_path.glob(".lease-*")] == [".lease-000002"]
 
 
 @pytest.mark.parametrize(
-    ("age_s", "wait_s"), [(0.0, EXPIRES_S), (20.0, EXPIRES_S - 20.0), (3600.0, CONFIRM_S), (-3600.0, EXPIRES_S)]
+    "before",
+    [
+        "",
+        "import fcntl; fcntl.flock = lambda *_: open('/missing')",
+        "import os, socket; os.readlink = lambda _: 'pid:[1]'; socket.gethostname = lambda: 'container'",
+    ],
+    ids=["the same host", "no file locks", "another container"],
 )
-def test_a_node_of_another_machine_is_gone_once_it_has_not_renewed_its_lease_for_a_time(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, age_s: float, wait_s: float
+def test_a_killed_process_of_this_kernel_is_known_to_be_gone_at_once(tmp_path, clock, take, before) -> None:
+    with hold_in_a_process(tmp_path, before) as holder:
+        assert is_held(tmp_path)
+        holder.kill()
+    assert not is_held(tmp_path)
+    take()
+    assert clock.now == 0
+
+
+def test_a_missing_lock_proves_nothing_on_another_mount(tmp_path, clock, take) -> None:
+    elsewhere = "import os, socket, fcntl, types; os.readlink = lambda _: 'pid:[1]'; fcntl.flock = lambda *_: None\n"
+    elsewhere += "socket.gethostname = lambda: 'container'; stat = os.fstat\n"
+    elsewhere += "os.fstat = lambda fd: types.SimpleNamespace(st_dev=-1, st_mtime_ns=stat(fd).st_mtime_ns)"
+    with hold_in_a_process(tmp_path, elsewhere):
+        clock.renewed.append(tmp_path)
+        assert Claim(tmp_path).acquire() is None
+
+
+def test_the_copy_of_a_used_folder_is_free(tmp_path, tmp_path_factory, clock, take) -> None:
+    take()
+    assert not is_held(shutil.copytree(tmp_path, tmp_path_factory.mktemp("copy") / "folder"))
+
+
+@pytest.mark.parametrize(
+    ("age_s", "wait_s"), [(0.0, EXPIRES_S), (15.0, EXPIRES_S - 15.0), (3600.0, WATCH_S), (-3600.0, EXPIRES_S)]
+)
+def test_the_lease_of_a_vanished_machine_expires_although_its_lock_stays(
+    tmp_path, clock, take, monkeypatch, age_s, wait_s
 ) -> None:
-    """However old its lease seems: clocks of machines need not agree."""
-    first = taken(path)
-    changed = (path.parent / ".lock-000001").stat().st_mtime - age_s
-    os.utime(path.parent / ".lock-000001", (changed, changed))
-    on_another_machine(monkeypatch)
-    assert is_held(path) == (age_s < EXPIRES_S)
-    second = taken(path)
-    assert clock.waited_s == pytest.approx(wait_s, abs=1.0)
-    assert second.holds()
+    first = take(on_lost := Mock())
+    make_older(tmp_path, age_s)
+    as_machine(monkeypatch, "another")
+    assert is_held(tmp_path) == (age_s < EXPIRES_S)
+    second = take()
+    assert clock.now == pytest.approx(wait_s, abs=2.0)
     assert not first.holds(), "it has lost the lease when it comes back"
+    on_lost.assert_called()
     first.close()
     assert second.holds(), "what it does then changes nothing"
-    second.close()
 
 
-@pytest.mark.parametrize("age_s", [0.0, 3600.0])
-def test_a_node_of_another_machine_that_renews_its_lease_keeps_it(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, age_s: float
-) -> None:
-    first, file = taken(path), path.parent / ".lock-000001"
-    changed = file.stat().st_mtime - age_s
-    os.utime(file, (changed, changed))
-    on_another_machine(monkeypatch)
-    clock.meanwhile = lambda: clock.waited_s > lock_module.RENEW_S and os.utime(file)
-    assert acquire(path) is None
-    assert clock.waited_s <= CONFIRM_S
+@pytest.mark.parametrize("age_s", [0.0, 3600.0], ids=["in time", "a slow clock"])
+def test_a_machine_that_renews_its_lease_keeps_it(tmp_path, clock, take, monkeypatch, age_s) -> None:
+    first = take()
+    make_older(tmp_path, age_s)
+    as_machine(monkeypatch, "another")
+    clock.renewed.append(tmp_path)
+    assert Claim(tmp_path).acquire() is None
+    assert clock.now <= 2 * RENEW_S
     assert first.holds()
-    first.close()
 
 
-def test_a_holder_renews_its_lease(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_leases_expire_together(tmp_path, clock, monkeypatch) -> None:
+    with ExitStack() as leases:
+        for name in "abc":
+            leases.callback(Claim(tmp_path / name).acquire().close)
+        as_machine(monkeypatch, "another")
+        for claim in [Claim(tmp_path / name) for name in "abc"]:
+            leases.callback(claim.acquire().close)
+    assert clock.now <= EXPIRES_S + 1
+
+
+def test_a_host_does_not_wait_for_its_own_lease_after_a_reboot(tmp_path, clock, take, monkeypatch) -> None:
+    take()
+    make_older(tmp_path, RESTART_S + 1)
+    monkeypatch.setattr(lease_holder, "_machine", lambda: ("the next boot", "pid:[1]"))
+    take()
+    assert clock.now == 0
+
+
+def test_a_running_machine_of_the_same_name_keeps_its_lease(tmp_path, clock, take, monkeypatch) -> None:
+    take()
+    clock.renewed.append(tmp_path)
+    monkeypatch.setattr(lease_holder, "_machine", lambda: ("a clone", "pid:[1]"))
+    assert Claim(tmp_path).acquire() is None
+
+
+def test_an_expired_lease_that_nobody_has_taken_still_holds(tmp_path, clock, take) -> None:
+    lease = take()
+    make_older(tmp_path, 3600.0)
+    assert lease.holds()
+
+
+def test_a_sleeper_knows_that_another_node_has_come_and_gone(tmp_path, clock, take, monkeypatch) -> None:
+    sleeper = take()
+    as_machine(monkeypatch, "another")
+    take().close()
+    assert not sleeper.holds()
+
+
+def test_a_holder_renews_its_lease(tmp_path, take, monkeypatch) -> None:
     renewed = threading.Event()
-    monkeypatch.setattr(lock_module, "RENEW_S", 0.01)
-    monkeypatch.setattr(lock_module.os, "utime", lambda _: renewed.set())
-    held = taken(path)
+    monkeypatch.setattr(lease_module, "RENEW_S", 0.01)
+    monkeypatch.setattr(os, "utime", lambda path: path == tmp_path / ".lease-000001" and renewed.set())
+    take()
     assert renewed.wait(20.0)
-    held.close()
 
 
-@pytest.mark.parametrize("before", ["nobody", "one that gave it back", "one that is gone"])
-def test_of_processes_that_start_in_the_same_moment_one_gets_the_lease(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, before: str
-) -> None:
-    if before != "nobody":
-        earlier = taken(path)
-        if before == "one that gave it back":
-            earlier.close()
-        else:
-            monkeypatch.setattr(lock_module, "_started", lambda _: "later")
+@pytest.mark.parametrize("before", ["nobody", "one that has released it", "one that was killed"])
+def test_of_processes_that_start_in_the_same_moment_one_gets_the_lease(tmp_path, take, monkeypatch, before) -> None:
+    monkeypatch.setattr(lease_module, "RENEW_S", 0.05)
+    if before == "one that has released it":
+        take().close()
+    elif before == "one that was killed":
+        with hold_in_a_process(tmp_path) as holder:
+            holder.kill()
     together, found = threading.Barrier(8), []
 
     def start() -> None:
         together.wait()
-        found.append(acquire(path))
+        found.append(Claim(tmp_path).acquire())
 
     threads = [threading.Thread(target=start) for _ in range(8)]
     for thread in threads:
@@ -166,130 +215,92 @@ def test_of_processes_that_start_in_the_same_moment_one_gets_the_lease(
     winner.close()
 
 
-def test_a_process_that_stood_still_while_others_came_and_went_takes_no_old_number(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    taken(path).close()
-    seen_before = lock_module._numbers(path)
-    taken(path).close()
-    holder = taken(path)  # 3; neither 1 nor 2 is there any more
-    numbers, looks = lock_module._numbers, [seen_before]
-    monkeypatch.setattr(lock_module, "_numbers", lambda path: looks.pop() if looks else numbers(path))
-    assert acquire(path) is None
+def test_a_process_that_stood_still_while_others_came_and_went_takes_no_old_number(tmp_path, clock, take) -> None:
+    take().close()
+    take().close()
+    holder = take()  # 3; neither 1 nor 2 is there any more
+    assert not lease_module._create(tmp_path, 2, replaced=1)
     assert holder.holds()
-    assert leases(path) == [".lock-000003"]
-    holder.close()
 
 
-def test_a_crash_between_any_two_calls_leaves_a_lease_that_the_next_one_can_take(
-    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def crash_at(number: int, path: Path) -> bool:
-        """Take the lease, and die before the call of this number; tells whether there was one."""
-        calls = 0
-
-        def watched(work: Callable[..., object]) -> Callable[..., object]:
-            def run(*arguments: object, **options: object) -> object:
-                nonlocal calls
-                if calls == number:
-                    raise Crash
-                calls += 1
-                return work(*arguments, **options)
-
-            return run
-
-        with monkeypatch.context() as patch:
-            for name in ("open", "pwrite", "fsync", "scandir"):
-                patch.setattr(os, name, watched(getattr(os, name)))
-            patch.setattr(Path, "unlink", watched(Path.unlink))
-            try:
-                taken(path)
-            except Crash:
-                return True
-        return False
-
-    for number in range(100):
-        path = tmp_path / str(number) / ".lock"
-        path.parent.mkdir()
-        taken(path).close()  # there was a node before
-        crashed = crash_at(number, path)
-        with monkeypatch.context() as patch:
-            patch.setattr(lock_module, "_started", lambda _: "later")  # the process is gone; another has its number
-            assert crashed or not is_held(path)
-            holder = taken(path)
-            assert acquire(path) is None
-            assert holder.holds()
-            holder.close()
-        if not crashed:
-            break
-    assert number > 5
+DAMAGES = {
+    "empty": lambda path: path.write_bytes(b""),
+    "cut": lambda path: path.write_bytes(path.read_bytes()[:5]),
+    "other data": lambda path: path.write_bytes(b'{"process": "\xff"}' * 100),
+    "removed": Path.unlink,
+}
 
 
-def test_on_a_full_disk_a_lease_holds_without_a_word_on_who_has_it(
-    path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(os, "pwrite", failing(errno.ENOSPC))
-    first = taken(path)
+@pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
+def test_a_holder_writes_its_damaged_lease_again(tmp_path, clock, take, damage) -> None:
+    holder = take()
+    content = lease_file(tmp_path).read_bytes()
+    damage(lease_file(tmp_path))
+    clock.meanwhile = holder.holds
+    assert Claim(tmp_path).acquire() is None
+    assert holder.holds()
+    assert lease_file(tmp_path).read_bytes() == content
+
+
+@pytest.mark.parametrize("damage", DAMAGES.values(), ids=DAMAGES)
+def test_the_damaged_lease_of_a_stopped_node_is_taken(tmp_path, clock, take, damage) -> None:
+    take().close()
+    damage(lease_file(tmp_path))
+    assert take().holds()
+    assert clock.now <= RESTART_S + 1
+
+
+def test_the_lock_of_a_vanished_node_of_an_earlier_release_keeps_nobody_out(tmp_path, clock, take) -> None:
+    with (tmp_path / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert take().holds()
+
+
+def test_on_a_full_disk_a_lease_holds_without_saying_who_has_it(tmp_path, clock, take, monkeypatch) -> None:
+    opened = Path.open
+
+    def open_on_a_full_disk(path: Path, mode: str = "r", **options: object) -> object:
+        return failing(errno.ENOSPC)() if "+" in mode else opened(path, mode, **options)
+
+    monkeypatch.setattr(Path, "open", open_on_a_full_disk)
+    monkeypatch.setattr(lease_module, "tempfile", SimpleNamespace(NamedTemporaryFile=failing(errno.ENOSPC)))
+    first = take()
+    assert lease_file(tmp_path).stat().st_size == 0
+    clock.renewed.append(tmp_path)
+    assert Claim(tmp_path).acquire() is None
     assert first.holds()
-    assert is_held(path)
-    clock.meanwhile = lambda: os.utime(path.parent / ".lock-000001")
-    assert acquire(path) is None
 
 
-@pytest.mark.parametrize("code", [None, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK, errno.EINVAL])
-def test_a_lease_holds_the_folder_only_where_there_are_no_locks(
-    path: Path, monkeypatch: pytest.MonkeyPatch, code: int | None
-) -> None:
-    if code:
-        monkeypatch.setattr(fcntl, "flock", failing(code))
-    assert not is_locked(path)
-    lock = lock_file(path)
-    assert lock is not None
-    assert lock.by_lease == bool(code)
-    assert code or leases(path) == [".lock"]
-    assert is_locked(path)
-    assert lock_file(path) is None
-    lock.close()
-    assert not is_locked(path)
+def test_a_reservation_is_for_its_process_and_its_children(tmp_path, clock, monkeypatch) -> None:
+    reservation = Claim(tmp_path).reserve()
+    assert not is_held(tmp_path)
+    with monkeypatch.context() as patch:
+        as_machine(patch, "another")
+        clock.renewed.append(tmp_path)
+        assert Claim(tmp_path).acquire() is None
+    with hold_in_a_process(tmp_path, "import time; time.sleep = None"):
+        reservation.close()
+        assert is_held(tmp_path)
 
 
-def test_a_lock_that_smb_refuses_with_no_permission_is_held(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path.touch()
-    monkeypatch.setattr(fcntl, "flock", failing(errno.EACCES))
-    assert lock_file(path) is None
-    assert is_locked(path)
-
-
-def test_an_error_of_the_disk_is_no_missing_lock(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fcntl, "flock", failing(errno.EIO))
-    with pytest.raises(OSError, match="Input/output error"):
-        lock_file(path)
-
-
-def test_a_store_that_lost_its_folder_writes_and_removes_nothing_there_until_it_has_it_again(
-    tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(fcntl, "flock", failing(errno.ENOSYS))
+def test_a_store_that_has_lost_its_folder_writes_and_removes_nothing_there(tmp_path, clock, monkeypatch) -> None:
     first, second = Store(tmp_path, keep=1), Store(tmp_path, keep=1)
     first.open()
+    clock.renewed.append(tmp_path)
     with pytest.raises(ConfigError, match="another node already writes its checkpoints to"):
         second.open()
     write(first, model_buffer_of(1.0), manifest_of(100))
     write(first, model_buffer_of(1.0), manifest_of(200))
-    with monkeypatch.context() as patch:
-        on_another_machine(patch)  # from there, the first one stands still
-        second.open()
-    clock.meanwhile = lambda: os.utime(tmp_path / ".lock-000002")  # the second one renews its lease
-    for attempt in (
-        lambda: write(first, model_buffer_of(2.0), manifest_of(300)),
-        lambda: first.prune(RUN),
+    clock.renewed.clear()
+    second.open()
+    second.close()
+    before = first.paths()
+    for change in (
         first.recreate_folder,
+        lambda: first.prune(RUN),
+        lambda: write(first, model_buffer_of(1.0), manifest_of(300)),
     ):
         with pytest.raises(OSError, match="another node"):
-            attempt()
-    assert [path.name for path in second.paths()] == ["000002", "000001"]
-    write(second, model_buffer_of(3.0), manifest_of(300))
-    second.close()
-    assert not first.recreate_folder()
-    assert write(first, model_buffer_of(4.0), manifest_of(400)).path.name == "000004"
+            change()
+    assert first.paths() == before
     first.close()

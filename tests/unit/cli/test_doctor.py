@@ -96,7 +96,7 @@ def test_the_size_of_an_exchange_follows_from_the_settings(config: ExchangeConfi
     ("lacking", "outcome", "fact"),
     [
         ("", Severity.FINE, ""),
-        ("fcntl.flock", Severity.FINE, "with the same options on all machines"),
+        ("fcntl.flock", Severity.FINE, "is writable"),
         ("os.fsync", Severity.WARNING, "a power cut may lose the newest files"),
     ],
 )
@@ -245,7 +245,7 @@ def test_a_step_time_after_the_script_gets_a_warning(doctor, tmp_path, monkeypat
     monkeypatch.setattr(trial, "LIMIT_S", 0.0)
     (script := tmp_path / "train.py").write_text("print()")
     _, text = doctor(str(script), "--step-time", "8s")
-    assert "does not seem to know --step-time 8s" in text
+    assert "does not seem to know --step-time" in text
 
 
 def test_a_mounted_bucket_that_cannot_rename_a_folder_fails_the_check(tmp_path, monkeypatch) -> None:

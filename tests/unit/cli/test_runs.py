@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.lock import lock_file
+from adpsgd_node.checkpoint.lease import Claim
 from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.core.run.run_state import Finish, RunState, Target
@@ -80,7 +80,7 @@ def test_the_reset_of_a_copy_leaves_the_originals_checkpoints(cli, output: Path,
 
 def test_a_run_that_is_not_there_or_that_a_node_uses_is_not_reset(cli, output: Path) -> None:
     assert "no run 'other'" in cli.error("runs", "reset", "other", "--folder", output, code=1)
-    with closing(lock_file(output / "checkpoints/.lock")):
+    with closing(Claim(output / "checkpoints").acquire()):
         assert f"node of run 'run' uses {output}:" in cli.error("runs", "reset", RUN, "--folder", output, code=1)
     assert (output / "history.jsonl").exists()
 

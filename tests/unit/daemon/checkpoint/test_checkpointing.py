@@ -20,7 +20,7 @@ import pytest
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
-from adpsgd_node.checkpoint.lock import is_locked
+from adpsgd_node.checkpoint.lease import is_held
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.core.joining.adoption import RunProgress
@@ -309,7 +309,7 @@ async def test_a_folder_that_was_removed_is_made_again_unless_its_disk_is_gone(a
     shutil.rmtree(folder.parent)
     path = await save(alone)
     assert (alone.checkpointing.problem, alone.checkpointing.newest(), path.exists()) == ("", path, True)
-    assert is_locked(folder / ".lock"), "another node must not take it over"
+    assert is_held(folder), "another node must not take it over"
     shutil.rmtree(folder)
     monkeypatch.setattr(alone.checkpointing._store, "_device", -1)  # its parent is on another disk than it was
     with pytest.raises(CheckpointError, match="no longer mounted.*mount the disk again"):
