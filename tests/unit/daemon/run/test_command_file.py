@@ -67,6 +67,10 @@ def test_the_private_folder_is_in_no_folder_of_all_users_and_not_above_a_volume(
     assert private_folder(project) == tmp_path / "home" / PRIVATE_FOLDER
 
 
+def test_the_nodes_of_all_gpus_keep_their_secrets_outside_the_folder_that_the_user_has_named(project: Path) -> None:
+    assert private_folder(Path("out/host-gpu1")) == private_folder(Path("out")) == project / PRIVATE_FOLDER
+
+
 def test_git_takes_the_users_files_but_none_of_a_run(project: Path) -> None:
     for output in (project / "runs/default/a", project / "runs/tensorboard/mine"):
         output.mkdir(parents=True)
