@@ -6,6 +6,7 @@
     |   +-- NameInUseError     another live node has this name
     |   +-- RunMismatchError   the seed belongs to another run, or speaks another protocol version
     |   +-- SchemaMismatchError  the run trains another model
+    |       +-- DataMismatchError  the run trains on other samples or labels
     +-- BindError              an address could not be bound
     +-- TrainerError           the user's script: not found, never joined, raised, restarted too often
     +-- PoisonedError          this node's own parameters or loss contain NaN or infinity
@@ -44,6 +45,7 @@ __all__ = [
     "ConfigError",
     "DaemonLostError",
     "DamagedError",
+    "DataMismatchError",
     "DeadlineError",
     "DeviceError",
     "DisagreementError",
@@ -100,6 +102,10 @@ class RunMismatchError(JoinError):
 
 class SchemaMismatchError(JoinError):
     exit_code = 7
+
+
+class DataMismatchError(SchemaMismatchError):
+    """The script's training data differs from the run's. The script has made no step, and the model is unchanged."""
 
 
 class PoisonedError(AdpsgdError):

@@ -18,12 +18,15 @@ from torch import nn
 from torch.optim import Optimizer
 
 from adpsgd_node.config import auto_options
-from adpsgd_node.errors import ConfigError, SchemaMismatchError
+from adpsgd_node.errors import ConfigError, DataMismatchError, SchemaMismatchError
 from adpsgd_node.source.outer_loops import Calls, present_calls
 from adpsgd_node.trainer.checkpoint.optimizer_state import note_loaded
+from adpsgd_node.trainer.data.data_watch import joining_with
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
+from adpsgd_node.trainer.loader import plain_loader
 from adpsgd_node.trainer.node import Node
+from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded_errors
 from adpsgd_node.trainer.search import instances_of, name_of
 from adpsgd_node.trainer.tensors.inventory import plain_model
@@ -173,7 +176,7 @@ def _shapes(module: nn.Module) -> list[tuple[int, ...]]:
 
 
 def join_with(
-    choice: Choice, optimizers: Sequence[Any], trainer_model: nn.Module | None = None, **options: Any
+    choice: Choice, optimizers: Sequence[Any], loader: Any, trainer_model: nn.Module | None = None, **options: Any
 ) -> tuple[Node, nn.Module]:
     """Join the run; return the node and the model with which it has joined.
 
@@ -181,17 +184,19 @@ def join_with(
     and peers know whether it is such a run, so that choice is tried if they reject `choice`. The checkpoint of any
     other run does not reject a script that only averages more of its frozen parameters.
 
+    loader: the training loader, whose data the node compares with the run's; None if the script has none.
     trainer_model: the `model` that was given to `choose`.
     options: further arguments of `join`.
     """
     if auto_options().thaw:
         options["thaw"] = True
-    with reworded_errors():
+    is_first_rank = (rank := this_rank()) is None or rank.number == 0
+    with reworded_errors(), joining_with(plain_loader(loader) if is_first_rank else None, optimizers):
         try:
             return join(choice.model, optimizers, **options, **choice.options), choice.model
         except SchemaMismatchError as error:
             earlier = choose_as_released(optimizers, trainer_model)
-            if _tensors(earlier) == _tensors(choice):
+            if isinstance(error, DataMismatchError) or _tensors(earlier) == _tensors(choice):
                 raise
             try:
                 return join(earlier.model, optimizers, **options, **earlier.options), earlier.model

@@ -345,7 +345,7 @@ class ScriptWatch:
         self._repetition = set_aside(self._origins, around_pass)
         subject = self.describe(choice.model, optimizers, loader)
         mark_unchanged(LOOP_LINES)
-        self._node, model = join_with(choice, optimizers)
+        self._node, model = join_with(choice, optimizers, loader)
         # Only now: rank 0 waits in `join` for ranks that the script has started itself, until one of them is refused.
         children.stop_watching()
         self._watch_run(self._node, model, optimizers, subject)

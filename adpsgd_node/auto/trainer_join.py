@@ -33,7 +33,7 @@ def join_trainer(framework: str, model: nn.Module, optimizers: list[Any], loader
     choice = choose(optimizers, model)
     LOST.check()
     subject = WATCH.describe(choice.model, optimizers, loader)
-    node, joined = join_with(choice, optimizers, model, **options)
+    node, joined = join_with(choice, optimizers, loader, model, **options)
     WATCH.framework_joined(node, joined, optimizers, subject)
     return node
 

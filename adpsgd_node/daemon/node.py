@@ -560,6 +560,7 @@ class DaemonNode:
             trained_samples=self.run_progress().totals().samples,
             initial_digests=training.initial_digests,
             final_digests=training.final_digests,
+            data_sums=training.data.of_run,
             frozen=training.frozen,
             folder=self.checkpointing.trainer_folder,
             best=self.session.best_models.path,

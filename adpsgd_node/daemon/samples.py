@@ -38,13 +38,14 @@ from adpsgd_node.core.assignment import (
     SendAsk,
     SendGossip,
 )
-from adpsgd_node.core.assignment.data_sums import DataSums, differ
+from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums, differ
 from adpsgd_node.core.assignment.lanes import MAX_GIFTS, Gift, LaneReport, with_earlier_gifts
 from adpsgd_node.core.assignment.message import Assignment
 from adpsgd_node.core.assignment.order_seed import OPEN_SEED
 from adpsgd_node.core.assignment.protocol import Effect, Event
 from adpsgd_node.core.assignment.ranges import Span, pop_first
 from adpsgd_node.core.assignment.same_batches import BatchDigests, are_same
+from adpsgd_node.core.joining.run_data import OPTION
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.run.progress import OwnCount, Totals
 from adpsgd_node.core.run.run_state import Run
@@ -155,7 +156,7 @@ class SampleSharing:
         self._own_count = OwnCount()
         self._step_samples = 1
         """Samples in a step of the script."""
-        self._data_sums: DataSums = ()
+        self._data_sums = NO_SUMS
         """Sums over a few samples of this node's training set; empty if its script has not read any."""
         self._compared_batches: tuple[int, BatchDigests] = (0, ())
         """The digest of this node's first batches that was last sent to peers for comparison."""
@@ -440,7 +441,7 @@ class SampleSharing:
                 f"the training data of {peer} differs from that of this node: at the same index, it has another sample "
                 "or another label. So the nodes may learn contradictory labels, or train on each other's validation "
                 "samples. Use the same files on all machines, sort lists of files and of classes (sorted(glob(...)), "
-                "sorted(set(labels))), and give each random split a seed"
+                f"sorted(set(labels))), and give each random split a seed. If the difference is intended, give {OPTION}"
             )
 
     def _digests(self) -> tuple[int, int]:

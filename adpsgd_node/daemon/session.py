@@ -292,6 +292,7 @@ class Session:
             self.donor.joining_nodes,
             initial_digests=lambda: context.training.initial_digests,
             adopt_frozen=lambda: context.training.ready.adopt_frozen,
+            data=context.training.data,
         )
         self.adopter = Adopter(
             identity=self.identity,

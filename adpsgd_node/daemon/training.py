@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.core.joining.run_data import RunData
 from adpsgd_node.core.rate_history import RateHistory
 from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.errors import SchemaMismatchError
@@ -74,6 +75,7 @@ class TrainerView:
         """Digests of the tensors that must be equal on all nodes, from this node's first script."""
         self.final_digests: FrozenDigests | None = None
         """The same digests after the trainer's last step; None before."""
+        self.data = RunData()
         self.ready = Ready()
         """The script's latest `Ready`, without `rest`: it has the options of `join` that the daemon needs."""
         self.awaiting_agreement = False

@@ -44,6 +44,7 @@ from adpsgd_node.trainer.algorithms.choice import listener_of
 from adpsgd_node.trainer.attach import DaemonChild, DaemonConnection, attach, connect
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import Stateful, UserState
+from adpsgd_node.trainer.data.data_watch import sums_at_join
 from adpsgd_node.trainer.device.copy_engine import (
     BlockingCopyEngine,
     CopyEngine,
@@ -195,6 +196,7 @@ def join(
     digests = fingerprint.at_join
     ready = Ready(
         adopt_frozen=adopt_frozen,
+        data_sums=sums_at_join(),
         weights=digests.weights[0],
         optimizer=digests.optimizer[0],
         first_weights=digests.weights[OF_FIRST_ROWS],

@@ -34,7 +34,7 @@ from adpsgd_node.resume.script_memory import MemoryHost, Point, ScriptMemory
 from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost, EpochAgreement
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
-from adpsgd_node.trainer.data.data_sums import read_sums
+from adpsgd_node.trainer.data.data_watch import DataWatch
 from adpsgd_node.trainer.data.drawing import Drawing, Source
 from adpsgd_node.trainer.data.order import ALONE, Order
 from adpsgd_node.trainer.data.prefetching import note_training
@@ -174,7 +174,8 @@ class Loop:
         """Whether the loop goes straight to the run's epoch, without a pass for each epoch before it."""
         self._finished = False
         """Whether the model is the run's final one, and further steps on the script's loader must be no-op steps."""
-        self.order_seed, self._data_compared = host.order_seed, False
+        self.order_seed = host.order_seed
+        self._data_watch = DataWatch(host.compare_data)
         self._buffers = KeptBuffers(training.model)
         """A copy of buffers such as BatchNorm's statistics, to undo what the forward passes of no-op batches change."""
         last_step = last_step_of(training.optimizers[0])
@@ -260,10 +261,9 @@ class Loop:
         return self.host.run_id + "/partner" * partner
 
     def compare_data(self, data: Any, loader: DataLoader[Any] | None) -> None:
-        """On rank 0, let the nodes compare a few samples of the first data set that is read with gradients enabled."""
-        if not (self._data_compared or self.steps.detached or self.rank.index) and torch.is_grad_enabled():
-            self._data_compared = True
-            self.host.compare_data(read_sums(data, loader))
+        """On rank 0, let the nodes compare a few samples of a data set that is read with gradients enabled."""
+        if not (self.steps.detached or self.rank.index) and torch.is_grad_enabled():
+            self._data_watch.pass_begins(data, loader)
 
     def new_seed(self) -> int:
         """Return a seed that no other node, rank or earlier start of this script has."""

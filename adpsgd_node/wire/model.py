@@ -20,6 +20,7 @@ from typing import Annotated
 from adpsgd_node.core.age import MAX_PASSED_ON, Staleness, StalePeers
 from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.assignment.data_sums import FIELDS, MAX_NUMBERS, NO_SUMS, DataSums
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run.best import Best, Handover
@@ -53,6 +54,7 @@ MAX_LISTED_TENSORS = 10_000
 """Most tensors that an offer lists; the caller needs them to name the first difference."""
 
 TENSOR = form(TensorSpec, shape=many(AS_IS))
+DATA_SUMS = form(DataSums, values=many(AS_IS, MAX_NUMBERS), augmented=at_most((1 << FIELDS) - 1))
 _DIGEST = sized(DIGEST_BYTES)
 _LINE = Rule(check.line)
 _TERMS = form(TrainingTerms, _LINE, servers=many(_LINE, MAX_SERVERS))
@@ -150,6 +152,8 @@ class OfferResponse:
     """Values of the tensors in `compared_tensors`, if the caller wants them."""
     handover: Annotated[Handover, enum_member(Handover)] = Handover.UNKNOWN
     """The answer to `hand_over`."""
+    data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
+    """Describes the run's training data, if the answering node has the model."""
 
 
 _REQUEST = form(OfferRequest)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Annotated
 
 from adpsgd_node.core.assignment import lanes
-from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS, DataSums
+from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
 from adpsgd_node.core.assignment.message import (
     MAX_LAPSES,
     MAX_RANGES,
@@ -28,6 +28,7 @@ from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, BatchDigest
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.wire import check
+from adpsgd_node.wire.model import DATA_SUMS
 from adpsgd_node.wire.rule import AS_IS, NODE, THIS_PROTOCOL, Rule, at_most, coder, expect, form, many, unsent
 from adpsgd_node.wire.v1 import samples_pb2
 
@@ -133,8 +134,8 @@ class SampleNews:
     """Digest of the order of the sender's sampler; 0: not known."""
     batches: int = 0
     """Digest of the sender's first batches, if its script chooses them itself; 0: not known."""
-    data_sums: Annotated[DataSums, many(AS_IS, MAX_NUMBERS)] = ()
-    """Describes a few samples of the sender's data set; empty: not known."""
+    data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
+    """Describes a few samples of the sender's data set."""
     lane: Annotated[lanes.LaneReport | None, _LANE] = None
     """How far the sender has read its stream; None: it reads none."""
     batch_digests: Annotated[BatchDigests, many(AS_IS, COMPARED_STEPS)] = ()

@@ -19,7 +19,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError, Message
 
-from adpsgd_node.core.assignment.data_sums import MAX_NUMBERS
+from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
 from adpsgd_node.core.joining.mismatch import name_release
 from adpsgd_node.core.joining.project_code import MAX_FILES
 from adpsgd_node.core.run.epoch_spans import EpochSpan
@@ -31,7 +31,7 @@ from adpsgd_node.wire import check
 from adpsgd_node.wire.code import decode_imported
 from adpsgd_node.wire.limits import MAX_DIMENSIONS
 from adpsgd_node.wire.membership import EPOCH_SPANS, MAX_LINE_BYTES
-from adpsgd_node.wire.model import SAMPLES, TENSOR, digests
+from adpsgd_node.wire.model import DATA_SUMS, SAMPLES, TENSOR, digests
 from adpsgd_node.wire.rule import AS_IS, FINITE, NOT_NEGATIVE, TOTAL, Rule, at_most, enum_member, form, many, one_of
 from adpsgd_node.wire.v1 import membership_pb2, model_pb2
 
@@ -67,6 +67,7 @@ _TYPES: dict[object, dict[str, Any]] = {
     bytes: {"type": Field.TYPE_BYTES},
     TensorSpec: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSpec"},
     TensorSample: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSample"},
+    DataSums: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.DataSums"},
     EpochSpan: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.EpochSpan"},
     Mapping[str, bytes]: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorDigest"},
 }
@@ -236,6 +237,8 @@ class Ready:
     first_weights: str = ""
     first_moments: str = ""
     """The same of their first rows only, which do not depend on the number of ranks."""
+    data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
+    """Describes the training data of a script under `--auto`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,7 +364,7 @@ class EpochsHad:
 class DataRead:
     """Trainer -> daemon, while it trains: the sums of a few samples of the training set, to compare with peers."""
 
-    sums: Annotated[tuple[float, ...], many(AS_IS, MAX_NUMBERS)] = ()
+    sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
 
 
 TrainerFrame = (

@@ -73,14 +73,18 @@ async def test_the_first_nodes_seed_holds_for_all_nodes_and_ranks(nodes: Nodes, 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_auto_makes_splits_and_sets_equal_and_warns_of_what_it_cannot(nodes: Nodes, monkeypatch) -> None:
+async def test_auto_makes_splits_and_sets_equal(nodes: Nodes, monkeypatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     split = f"data = torch.randperm(1000)[:{SIZE}].tolist()"
-    code = SCRIPT.replace("BEFORE", split).replace(
-        "WRAP(DataLoader(data", "(DataLoader(data[:: 1 if seed == 11 else -1]"
-    )
-    a, b = await train(nodes, code, "--auto")
+    a, b = await train(nodes, SCRIPT.replace("BEFORE", split).replace("WRAP", ""), "--auto")
     assert (a["data"], a["classes"]) == (b["data"], b["classes"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_scripts_that_call_join_are_warned_of_other_data(nodes: Nodes) -> None:
+    code = SCRIPT.replace("BEFORE", JOINS + "[:: 1 if seed == 11 else -1]").replace("WRAP", "node.loader")
+    await train(nodes, code + "node.finish()\n")
     for node in nodes.started.values():
         assert node.text().count("at the same index, it has another sample") == 1
         assert "different samples or labels" in node.text()

@@ -87,7 +87,7 @@ CAVEATS = (
     ),
     Caveat(
         r"(other|different) (data|samples)|(data|samples)\b.* differ",
-        lambda habits: habits.data == "file order" or (habits.data.endswith("split") and habits.joins != "auto"),
+        lambda habits: (habits.data == "file order" or habits.data.endswith("split")) and habits.joins != "auto",
         lambda _: {"data"},
     ),
 )
@@ -111,6 +111,8 @@ class Verdict:
 
 def judge(trial: Trial) -> Verdict:
     habits, refusals = trial.habits, _refusals(trial)
+    if habits.data == "file order" and habits.joins == "auto" and not refusals:
+        return _judge_other_data(trial)
     warnings = [line for log in trial.logs.values() for line in log.splitlines() if _WARNING.search(line)]
     caveats = [caveat for caveat in CAVEATS if caveat.applies(habits)]
     excused = {kind for caveat in caveats if any(map(caveat.is_in, warnings)) for kind in caveat.excuses(habits)}
@@ -124,6 +126,16 @@ def judge(trial: Trial) -> Verdict:
     if not verdict.warned and "steps" not in excused:  # else further warnings may tell the consequences of the habit
         false = [line for line in warnings if _is_about_a_habit(line) and not any(one.is_in(line) for one in caveats)]
         verdict.wrong.extend(f"false warning: {_WARNING.split(line)[-1][:200]}" for line in false[:1])
+    return verdict
+
+
+def _judge_other_data(trial: Trial) -> Verdict:
+    """Judge two unchanged scripts with different data: one must finish the run, and the other must train nothing."""
+    refused = [name for name, log in trial.logs.items() if trial.codes[name] and "training data differs" in log]
+    trained = [name for name, notes in trial.nodes.items() if any(note.get("changed") for note in notes)]
+    verdict = Verdict(refused=[f"{name}: its training data differs" for name in refused])
+    if len(trained) != 1 or trained == refused or trial.codes[trained[0]] != 0:
+        verdict.wrong.append(f"data: {trained} have trained, and {refused} were refused; exit codes {trial.codes}")
     return verdict
 
 

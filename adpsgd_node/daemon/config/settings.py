@@ -428,6 +428,9 @@ class TrainerConfig:
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""
+    allow_other_data: bool = False
+    """Let this node train although its samples or labels differ from the run's, as when each node has its own part of
+    the data. Otherwise, a node under `--auto` is refused, and a script that calls `join` gets a warning."""
     replay_epochs: bool = False
     """Make a restarted script run the validation, saving and logging of all its trained epochs again. Under `--auto`,
     it otherwise leaves these out where the node has seen that the training does not depend on them."""

@@ -21,6 +21,7 @@ from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.hosting.agreeing import agree
+from adpsgd_node.daemon.hosting.data_check import DataCheck
 from adpsgd_node.daemon.hosting.kept_result import KeptResult
 from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
 from adpsgd_node.daemon.hosting.reference import ReferenceBatch
@@ -36,6 +37,7 @@ from adpsgd_node.errors import (
     AdpsgdError,
     CheckpointError,
     ConfigError,
+    DataMismatchError,
     DisagreementError,
     PoisonedError,
     SchemaMismatchError,
@@ -80,6 +82,7 @@ class TrainerHost:
         self._node = node
         self.kept_result = KeptResult(node)
         self.experiment = Experiment(node.config)
+        self._data_check = DataCheck(node)
         self._attached: Attach | None = None
         """The first message of the present trainer."""
         self._is_repeated = False
@@ -110,7 +113,7 @@ class TrainerHost:
             saved=self._saved,
             trainer_ended=self._trainer_ended,
             release_if_detached=self._release_if_detached,
-            data_read=lambda read: self._node.session.samples.compare_data(read.sums),
+            data_read=lambda read: self._data_check.data_read(read.sums),
             end_run=self._end_run,
             evaluated=self._evaluated,
             epochs_had=self._epochs_had,
@@ -229,6 +232,7 @@ class TrainerHost:
         of_script.competes = node.config.algorithm is not AlgorithmName.ALLREDUCE
         of_script.siblings = lambda: find_siblings(node.config.folder, node.run_id, node.run.state)
         await in_thread(partial(of_script.read, ready))
+        self._data_check.script_joins(ready.data_sums)
         if node.phase is Phase.JOINING:
             await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
             await in_thread(of_script.read)  # the peers have told a new node which folders belong to the run
@@ -250,6 +254,11 @@ class TrainerHost:
             self._end_script_with_error()
             return None
         if node.training.has_model:
+            try:
+                await self._data_check.script_restarted()
+            except DataMismatchError as error:
+                self._reject(error)
+                raise
             node.run.follows_script = self._has_saved_training() and not node.session.membership.peers()
             self._log.info(
                 "the script was restarted, and continues with the trained model, which this node had kept in memory",
@@ -268,6 +277,7 @@ class TrainerHost:
         node.enter(Phase.INITIALIZING)
         try:
             origin = await node.session.adopter.find_initial_parameters(model_buffer)
+            await self._data_check.took_model(origin)
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
             self._reject(error)

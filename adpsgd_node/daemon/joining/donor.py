@@ -23,6 +23,7 @@ from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
 from adpsgd_node.core.budget import ByteBudget
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.joining.mismatch import protocols_differ
@@ -97,6 +98,8 @@ class OfferedModel:
     stale: StalePeers = ()
     """Peers that are away or whose models are out of date. A node that copies this model takes over the list, as it did
     not see those peers go away (`core.age`)."""
+    data_sums: DataSums = NO_SUMS
+    """Describes the run's training data, with which a joining node compares its own."""
     held: bool = False
     """Whether the model must not reach other nodes for now, as while a joining node's loss is being checked."""
 
@@ -197,6 +200,7 @@ class Donor:
             trained_samples=offered.trained_samples if offered.has_model else 0,
             samples=compared.samples if compared and unlike and request.wants_samples else (),
             handover=handover,
+            data_sums=offered.data_sums if offered.has_model and refusal is None else NO_SUMS,
         )
         return encode_offer_response(response)
 

@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.adoption import Offer, RunProgress
 from adpsgd_node.core.joining.precision import differing_values
+from adpsgd_node.core.joining.run_data import RunData
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.relay import call_address
@@ -62,12 +63,14 @@ class PeerOffers:
     """Returns the digests of this node's frozen and constant tensors, which must be equal on all nodes."""
     adopt_frozen: Callable[[], bool] = lambda: False
     """Returns whether this node copies frozen and constant tensors that differ, instead of failing with an error."""
+    data: RunData = field(default_factory=RunData)
+    """Compares this node's training data with the run's."""
 
     async def ask(self, members: Sequence[Member], layout: Layout) -> tuple[list[Offer], list[NodeId]]:
         """Ask the members for offers; return the offers, and the members that were asked and gave no usable answer.
 
         Once a member has the model, the remaining members are not asked. Raises `SchemaMismatchError` or
-        `RunMismatchError` if the run trains another model.
+        `RunMismatchError` if the run trains another model, and `DataMismatchError` if it has other data.
         """
         order = self.rng.sample(members, len(members))
         offers: list[Offer] = []
@@ -132,6 +135,8 @@ class PeerOffers:
             # The peer has not heard that the run was reset, so its model and checkpoint do not count. One with a model
             # is asked again: it will hear of the reset by gossip, and discard both.
             return None if response.has_model else Offer(response.source, response.phase, has_model=False)
+        if response.has_model:
+            self.data.meet(response.source.name, response.data_sums)
         checkpoint = (
             RunProgress(response.checkpoint_samples, response.checkpoint_steps) if response.has_checkpoint else None
         )

@@ -24,7 +24,7 @@ MISTAKES = frozenset(
     {
         *("SyntaxError", "IndentationError", "TabError", "ImportError", "ModuleNotFoundError"),
         *("NameError", "UnboundLocalError", "AttributeError", "TypeError", "NotImplementedError"),
-        *("ConfigError", "ModelError", "SchemaMismatchError"),
+        *("ConfigError", "ModelError", "SchemaMismatchError", "DataMismatchError"),
     }
 )
 """Errors in the script's code, its installation or its options, which a restart does not fix."""

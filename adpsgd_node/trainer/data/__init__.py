@@ -14,5 +14,6 @@ order of epoch `p // size`. A *pass* is one iteration of the script over its loa
 - `shard` divides a stream, which has no indices. Every node reads all rows, and `stream_position` selects its own.
 - `chosen_batches` looks after a script that chooses its batches itself.
 - `pass_iterator` gives the node's iterators the attributes that scripts read on torch's.
-- `data_sums` summarizes the data, so that daemons can warn if nodes have different data sets, or the same batches.
+- `data_sums` summarizes the data, so that daemons notice nodes with different data sets, or the same batches.
+  `data_watch` decides when the data is read for that.
 """

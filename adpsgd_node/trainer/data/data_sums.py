@@ -9,27 +9,36 @@ and equal digests of these reveal such nodes.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import hashlib
 import itertools
 import math
+import os
 import sys
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
 
-from adpsgd_node.core.assignment.data_sums import FIELDS, SAMPLES, DataSums
+from adpsgd_node.core.assignment.data_sums import FIELDS, NO_SUMS, SAMPLES, DataSums
+from adpsgd_node.system.fork import call_in_fork
 from adpsgd_node.trainer.hook import not_compiled
 from adpsgd_node.trainer.randomness import seed_host, seeded
 from adpsgd_node.trainer.search import own_instances
 
 READ_LIMIT_S = 3.0
-"""After this time, no further sample is read."""
+"""After this time, no further sample is read, once `LEAST_SAMPLES` are."""
+LEAST_SAMPLES = 4
+"""With fewer samples, a field with its own random generator could well be equal in both reads by chance."""
+FORK_LIMIT_S = 30.0
+"""After this time, the data counts as unreadable. A data set may wait for a thread, which a fork does not have."""
 TOLERANCE = 0.01
 """How much two sums may differ, as a fraction of the sum of absolute values. Versions of a library decode and resize
 images slightly differently."""
@@ -39,14 +48,13 @@ MAX_VALUES = 1 << 16
 """Most values of an array that are summed. From a larger array, evenly spaced values are taken."""
 MAX_DEPTH = 8
 """Deepest nesting of containers in a sample that is searched for fields."""
-_SEED = 0
+MAX_PARTS = 1000
+"""Most values at each level of that nesting that are searched."""
+_AUGMENTING = ("torch", "numpy", "torchvision", "torchaudio", "albumentations", "kornia", "monai", "timm", "PIL", "cv2")
+"""Libraries of which another version may augment a sample differently under the same seed."""
 _EXACT = 1 << 24
 """Sums are sent as float32, which holds whole numbers below this limit without rounding."""
 _GOLDEN = (math.sqrt(5) - 1) / 2
-_UNKNOWN = (math.nan, math.nan)
-
-_Sum = tuple[float, float]
-"""A sum, and its tolerance."""
 
 MAX_HASHED_VALUES = 4096
 """Most values of each input that `StepInputs` reads. Reading them waits for the GPU."""
@@ -54,84 +62,159 @@ MAX_HASHED_INPUTS = 64
 """Most tensors that it reads of one call."""
 
 
+class _Sum(NamedTuple):
+    """The sum of one field of a sample."""
+
+    total: float
+    tolerance: float
+    dtype: str = ""
+
+
+_UNKNOWN = _Sum(math.nan, math.nan)
+
+
 def read_sums(data: Any, loader: DataLoader[Any] | None = None) -> DataSums:
-    """Return the sums of a data set that has a length; empty if the data set cannot be read by index.
+    """Return the sums of a data set that has a length; they have no values if the data set cannot be read by index.
 
     Each sample is read twice under the same seed, so augmentation by the global generators is equal on all nodes. A
-    field that differs between two such reads has a random generator of its own, and is left out for all samples.
+    field that differs between two such reads has a random generator of its own, and is left out for all samples. A
+    third read, under another seed, shows which fields the global generators augment.
 
-    loader: the script's loader of this data. If it has workers, the samples are read in a worker process, too: the data
-        set may open a file at its first sample, and the script's workers must not inherit that open file.
+    The data set's own code runs in another process, so its generators, counters and open files stay as they are.
+
+    loader: the script's loader of this data. If it has workers, that process is started as they are.
     """
-    reads: list[list[_Sum]] = []
-    with seeded(_SEED, gpus=True):
-        try:
-            reads.extend(_read_twice(data, loader))
-        except Exception:  # the script's own code, given indices that its sampler may never yield
-            reads = reads[: len(reads) // 2 * 2]
-    sums: list[float] = []
-    for field in itertools.zip_longest(*reads, fillvalue=_UNKNOWN):
-        first, second = field[::2], field[1::2]
-        is_random = any(
-            abs(one - other) > ROUNDING * abs(one) for (one, _), (other, _) in zip(first, second, strict=True)
-        )
-        known = () if is_random else first
-        sums += itertools.chain(*known, *[_UNKNOWN] * (SAMPLES - len(known)))
-    return tuple(sums)
+    try:
+        with seeded(0, gpus=True):
+            if _is_plain(data) or (loader is not None and loader.num_workers):
+                return _read(data, None if _is_plain(data) else loader)
+            return call_in_fork(lambda: _read_in_fork(data), FORK_LIMIT_S)
+    except Exception:  # the script's own code, given indices that its sampler may never yield
+        return NO_SUMS
 
 
-def _read_twice(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[_Sum]]:
-    """Yield the sums of the fields of each sample two times, for as many samples as `READ_LIMIT_S` allows."""
+def _is_plain(data: Any) -> bool:
+    """Return whether reading a sample runs no code of the script. Such data may be on a GPU, which no fork can read."""
+    if type(data) is Subset:
+        return _is_plain(data.dataset)
+    if type(data) is ConcatDataset:
+        return all(map(_is_plain, data.datasets))
+    return type(data) in (TensorDataset, torch.Tensor, np.ndarray, list, tuple, range)
+
+
+def _read_in_fork(data: Any) -> DataSums:
+    torch.set_num_threads(1)  # a fork lacks the threads of torch's pool, and would wait for them
+    return _read(data, None)
+
+
+def _read(data: Any, loader: DataLoader[Any] | None) -> DataSums:
+    """Return the sums; read in a worker like those of `loader`, if that is given."""
+    samples: list[list[list[_Sum]]] = []
+    with contextlib.suppress(Exception):  # a later sample is damaged, or is none that the sampler yields
+        samples.extend(_read_samples(data, loader))
+    if not samples or len(samples) < min(len(data), LEAST_SAMPLES):
+        return NO_SUMS
+    reads = list(itertools.chain(*samples))
+    values: list[float] = []
+    augmented = 0
+    for number, field in enumerate(itertools.zip_longest(*reads, fillvalue=_UNKNOWN)):
+        first, second, reseeded = field[::3], field[1::3], field[2::3]
+        known = first if _are_equal(first, second) else ()
+        augmented |= bool(known and not _are_equal(first, reseeded)) << number
+        for one in (*known, *[_UNKNOWN] * (SAMPLES - len(known))):
+            values += one.total, one.tolerance
+    platform = _platform_digest([one.dtype for one in reads[0]])
+    return DataSums(values=tuple(values), size=len(data), augmented=augmented, platform=platform)
+
+
+def _are_equal(first: Sequence[_Sum], second: Sequence[_Sum]) -> bool:
+    """Return whether two reads of the same samples have the same sums. A sum that is NaN is left out."""
+    pairs = zip(first, second, strict=True)
+    return not any(abs(one.total - other.total) > ROUNDING * abs(one.total) for one, other in pairs)
+
+
+def _platform_digest(dtypes: list[str]) -> int:
+    """Return `DataSums.platform` for samples whose fields have these dtypes."""
+    versions = [getattr(sys.modules.get(name), "__version__", "") for name in _AUGMENTING]
+    releases = [str(version).partition("+")[0] for version in versions]  # without the build, such as +cpu
+    parts = dtypes, releases, sys.version_info[:2], os.uname().machine, torch.get_default_dtype()
+    return zlib.crc32(repr(parts).encode())
+
+
+def _read_samples(data: Any, loader: DataLoader[Any] | None) -> Iterator[list[list[_Sum]]]:
+    """Yield the three reads of each sample, for as many samples as `READ_LIMIT_S` allows."""
     size = len(data)
     count = min(size, SAMPLES)
     # The indices are spaced unevenly: if labels repeat in a cycle, even spacing could hit the same label every time.
     indices = [(size * number + int(size * (number * _GOLDEN % 1))) // count for number in range(count)]
     workers: dict[str, Any] = {}
-    if loader is not None and loader.num_workers:
+    if loader is not None:
         workers = {name: getattr(loader, name) for name in ("worker_init_fn", "multiprocessing_context")}
         workers["num_workers"] = 1
-    twice = [index for index in indices for _ in range(2)]
-    reader = DataLoader(data, None, sampler=[0, *twice], collate_fn=_sum_and_seed, **workers)
+    thrice = [index for index in indices for _ in range(3)]
+    seeds = [seed for number in range(count) for seed in (number, number, SAMPLES + number)]
+    summing = functools.partial(_sum_and_seed, iter(seeds))
+    reader = DataLoader(data, None, sampler=[0, *thrice], collate_fn=summing, **workers)
     # Not `iter(reader)`, which --auto would take for a pass of the script.
-    samples = (_MultiProcessingDataLoaderIter if workers else _SingleProcessDataLoaderIter)(reader)
-    next(samples)  # discard the extra first sample, read before the seed was set; also waits for the worker's start
+    reads = (_MultiProcessingDataLoaderIter if workers else _SingleProcessDataLoaderIter)(reader)
+    next(reads)  # discard the extra first sample, read before the seed was set; also waits for the worker's start
     until = time.monotonic() + READ_LIMIT_S
-    for sums in samples:
-        yield sums
-        yield next(samples)
-        if time.monotonic() > until:
+    for number in range(count):
+        if number >= LEAST_SAMPLES and time.monotonic() > until:
             return
+        yield [next(reads) for _ in range(3)]
 
 
-def _sum_and_seed(sample: Any) -> list[_Sum]:
+def _sum_and_seed(seeds: Iterator[int], sample: Any) -> list[_Sum]:
     """Return the sums of a sample's fields, and seed the generators of this process for the next sample."""
-    seed_host(_SEED)
-    return list(itertools.islice(_sums(sample, MAX_DEPTH), FIELDS))
+    seed_host(next(seeds, 0))
+    return list(itertools.islice(_sums(sample), FIELDS))
 
 
-def _sums(value: Any, depth: int) -> Iterator[_Sum]:
-    """Yield a sum for each array, number and text in a sample."""
+def _sums(sample: Any) -> Iterator[_Sum]:
+    """Yield a sum for each array, number and text in a sample.
+
+    The outermost come first, so that a long list of crops or words does not take the place of the label beside it.
+    """
+    level = [sample]
+    for _ in range(MAX_DEPTH + 1):
+        inner: list[Any] = []
+        for value in level:
+            if (found := _sum(value)) is not None:
+                yield found
+            else:
+                inner += _parts(value)
+        level = inner[:MAX_PARTS]
+
+
+def _sum(value: Any) -> _Sum | None:
+    """Return the sum of an array, number or text; None for any other value."""
     if isinstance(value, str):
         # Of a path, only the file's name counts: the data may lie in another folder on each machine.
         # With spaces, only an absolute path can be told from a text that has a slash.
         is_path = (value.startswith("/") and "\n" not in value) or not any(map(str.isspace, value))
-        yield from _sums((value.rpartition("/")[2] if is_path else value).encode(errors="replace"), depth)
-    elif isinstance(value, bytes):
-        yield zlib.crc32(value) % _EXACT, 0.0
-    elif isinstance(value, torch.Tensor):
+        value = (value.rpartition("/")[2] if is_path else value).encode(errors="replace")
+    if isinstance(value, bytes):
+        return _Sum(zlib.crc32(value) % _EXACT, 0.0)
+    if isinstance(value, torch.Tensor):
         values = (value if value.layout is torch.strided else value.to_dense()).detach().reshape(-1)
         values = values[:: len(values) // MAX_VALUES + 1].cpu()
-        yield _array_sum((values.float() if values.is_floating_point() else values).numpy())
-    elif _is_numeric(value):
-        yield _array_sum(np.asarray(value).reshape(-1))
-    elif depth and isinstance(value, Mapping):
-        for key in sorted(value, key=str):
-            yield from _sums(value[key], depth - 1)
-    elif depth and isinstance(value, list | tuple):
-        for part in value:
-            yield from _sums(part, depth - 1)
-    elif depth and hasattr(value, "__dict__"):  # such as a dataclass, or a graph of PyTorch Geometric
-        yield from _sums(value.to_dict() if hasattr(value, "to_dict") else vars(value), depth - 1)
+        return _array_sum((values.float() if values.is_floating_point() else values).numpy(), str(value.dtype))
+    if _is_numeric(value):
+        array = np.asarray(value).reshape(-1)
+        return _array_sum(array, str(array.dtype))
+    return None
+
+
+def _parts(value: Any) -> Sequence[Any]:
+    """Return what a container holds, in an order that is the same on all nodes."""
+    if isinstance(value, Mapping):
+        return [value[key] for key in sorted(value, key=str)]
+    if isinstance(value, list | tuple):
+        return value
+    if hasattr(value, "__dict__"):  # such as a dataclass, or a graph of PyTorch Geometric
+        return [value.to_dict() if hasattr(value, "to_dict") else vars(value)]
+    return ()
 
 
 def _is_numeric(value: Any) -> bool:
@@ -141,21 +224,23 @@ def _is_numeric(value: Any) -> bool:
     return isinstance(value, int | float | np.generic) or hasattr(value, "__array_interface__")
 
 
-def _array_sum(values: Any) -> _Sum:
+def _array_sum(values: Any, dtype: str) -> _Sum:
     """Return a weighted sum of a flat array, and its tolerance.
 
-    The weights differ by index, or else all one-hot labels would have the same sum.
+    The weights differ by index, or else all one-hot labels would have the same sum. The first weight is 1, so a
+    single number has the same sum as an integer and as a float.
     """
     if values.dtype.kind not in "biuf":
         return _UNKNOWN
     whole = values.dtype.kind != "f"
     if whole and len(values) == 1:
-        return int(values[0]) % _EXACT, 0.0
+        # Rounded as on the wire. A larger number, such as an id, then differs only if its first 7 digits do.
+        return _Sum(float(np.float32(values[0])), 0.0, dtype)
     is_image = values.dtype == np.uint8
     values = np.nan_to_num(values[:: len(values) // MAX_VALUES + 1].astype(np.float64), posinf=0, neginf=0)
-    weights = 0.5 + np.arange(len(values)) * _GOLDEN % 1
+    weights = 0.5 + (0.5 + np.arange(len(values)) * _GOLDEN) % 1
     tolerance = (ROUNDING if whole and not is_image else TOLERANCE) * np.abs(values).sum() + ROUNDING
-    return float((values * weights).sum()), float(tolerance)
+    return _Sum(float((values * weights).sum()), float(tolerance), dtype)
 
 
 class StepInputs:

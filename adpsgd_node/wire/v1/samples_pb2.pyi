@@ -1,4 +1,5 @@
 from adpsgd_node.wire.v1 import membership_pb2 as _membership_pb2
+from adpsgd_node.wire.v1 import model_pb2 as _model_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -31,10 +32,10 @@ class SampleNews(_message.Message):
     answer: SampleAnswer
     order: int
     batches: int
-    data_sums: _containers.RepeatedScalarFieldContainer[float]
+    data_sums: _model_pb2.DataSums
     lane: SampleLane
     batch_digests: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ..., data_sums: _Optional[_Iterable[float]] = ..., lane: _Optional[_Union[SampleLane, _Mapping]] = ..., batch_digests: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., size: _Optional[int] = ..., deal: _Optional[_Union[SampleDeal, _Mapping]] = ..., claims: _Optional[_Iterable[_Union[SampleClaim, _Mapping]]] = ..., ask: _Optional[_Union[SampleAsk, _Mapping]] = ..., answer: _Optional[_Union[SampleAnswer, _Mapping]] = ..., order: _Optional[int] = ..., batches: _Optional[int] = ..., data_sums: _Optional[_Union[_model_pb2.DataSums, _Mapping]] = ..., lane: _Optional[_Union[SampleLane, _Mapping]] = ..., batch_digests: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SampleLane(_message.Message):
     __slots__ = ("index", "count", "head", "speed", "pace_s", "gifts")

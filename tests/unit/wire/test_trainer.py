@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import WireError
@@ -42,7 +43,7 @@ FRAMES: list[wire.TrainerFrame] = [
     wire.Agreed(consensus_distance=1e-4, steps_total=9, samples_total=1 << 40, members=4),
     wire.Agreed(consensus_distance=1.0, steps_total=9, samples_total=90, members=4, apart="they differ in base.weight"),
     wire.Saved("out/n0/model.safetensors"),
-    wire.DataRead((1.5, 0.0)),
+    wire.DataRead(DataSums(values=(1.5, 0.0), size=7, augmented=1, platform=9, varies=True)),
     wire.EndRun(vote=True),
     wire.EndRun(vote=True, withdrawn=True),
     wire.EpochsHad(3, 14),

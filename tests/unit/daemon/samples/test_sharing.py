@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from adpsgd_node.core.assignment import Assignment, Gossip, Reservation
+from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.assignment.lanes import Gift, LaneReport
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS
 from adpsgd_node.errors import WireError
@@ -261,7 +262,7 @@ async def test_the_repeats_of_a_batch_stay_on_one_node_in_order(seed) -> None:
 async def test_each_node_warns_once_if_the_data_differs(caplog: pytest.LogCaptureFixture, label, warnings) -> None:
     group = SampleGroup(SIZE)
     for name, sums in (("a", (1.0, 0.0)), ("b", (label, 0.0))):
-        (await group.add(name, 0.05)).sharing.compare_data(sums)
+        (await group.add(name, 0.05)).sharing.compare_data(DataSums(values=sums))
     await group.end()
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert ["give each random split a seed" in one for one in said] == [True] * warnings

@@ -91,4 +91,4 @@ def test_the_data_is_compared_once(script: Script) -> None:
     script.node.detach()
     script.daemon.join()
     (read,) = (frame for frame in script.daemon.frames if isinstance(frame, DataRead))
-    assert read.sums[::2] == tuple(range(16))
+    assert read.sums.values[::2] == tuple(range(16))
