@@ -84,7 +84,7 @@ async def test_log_and_bandwidth_change_while_the_node_runs(nodes: Nodes) -> Non
     assert bounded.stdout == "n0 of run test sends at most 20971520 bytes a second\n", bounded.stderr
     refused = await command(node.runtime, "set", "--max-bandwidth=1000")
     assert refused.returncode == 1
-    assert "max_bandwidth = 1000: expected 0 for no limit, or 256KiB to 1024GiB" in refused.stderr
+    assert "max_bandwidth = 1000: expected 0 for no limit, or 256 KiB to 1024 GiB" in refused.stderr
     assert (await command(node.runtime, "checkpoint")).returncode == 0
     await node.until(lambda: node.text()[before:].count("\n") > 0, "a line")
     node.signal(signal.SIGTERM)

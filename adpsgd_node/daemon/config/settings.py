@@ -28,6 +28,7 @@ from adpsgd_node.settings.auto_options import MAX_NAMES, NO_COUNTER, AutoOptions
 from adpsgd_node.settings.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
 from adpsgd_node.settings.setting import SettingError, SpaceSeparated, choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
+from adpsgd_node.text import binary_size
 from adpsgd_node.tracking.tracker import TrackerName
 from adpsgd_node.wire.limits import MAX_TOTAL, MAX_WINDOW
 
@@ -625,7 +626,7 @@ class NodeConfig:
 def check_bandwidth(bytes_per_s: float) -> None:
     """Raise `SettingError` if `max_bandwidth` cannot have this value."""
     if bytes_per_s and not MIN_BANDWIDTH <= bytes_per_s <= MAX_BYTES_PER_S:
-        expected = f"0 for no limit, or {_size(MIN_BANDWIDTH)} to {_size(MAX_BYTES_PER_S)}"
+        expected = f"0 for no limit, or {binary_size(MIN_BANDWIDTH)} to {binary_size(MAX_BYTES_PER_S)}"
         raise SettingError("max_bandwidth", bytes_per_s, expected)
 
 
@@ -657,15 +658,9 @@ def _check_seed(text: str, *, dialed_by_outbound_only: bool) -> None:
         raise SettingError("seeds", text, _LOOPBACK)
 
 
-def _size(count: int) -> str:
-    """Return a number of bytes in the largest unit that divides it, as users may write it in a setting."""
-    units = (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10))
-    return next((f"{count // size}{unit}" for unit, size in units if count % size == 0), str(count))
-
-
 def _check_size(key: str, value: float, low: int, high: int) -> None:
     if not low <= value <= high:
-        raise SettingError(key, value, f"{_size(low)} to {_size(high)}")
+        raise SettingError(key, value, f"{binary_size(low)} to {binary_size(high)}")
 
 
 def _check_range(key: str, value: float, low: float, high: float) -> None:

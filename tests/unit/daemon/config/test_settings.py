@@ -136,7 +136,7 @@ ALLREDUCE = {"algorithm": "allreduce", "world_size": "2"}
         ({"pairing": "bipartite", "topology": "custom", "edges": "x:a,a:b,b:c,c:a"}, "between b, a, c .*odd"),
         ({"pairing": "bipartite", "topology": "ring", "algorithm": "d-psgd"}, "pairing = bipartite: .*not d-psgd"),
         ({"codec": "fp16"}, "codec = 'fp16': .*auto, fp32, bf16, int8, int4"),
-        ({"chunk_bytes": "1024"}, "chunk_bytes = 1024: .*4KiB to 16MiB"),
+        ({"chunk_bytes": "1024"}, "chunk_bytes = 1024: .*4 KiB to 16 MiB"),
         ({"chunk_bytes": "5000"}, "chunk_bytes = 5000: .*such as 4096"),
         ({"window": "65"}, "window = 65: .*1 to 64"),
         ({"max_inbound": "3"}, "max_inbound = 3: .*1 to 2"),
