@@ -113,6 +113,7 @@ class Machine:
             patch.object(attach_module.DaemonLink, "reuse", lambda: None),  # what a node of another test has left
             # A script may guard its files until its process ends. Here, that must not reach into later tests.
             patch.object(file_watch.WATCHED, "files", None),
+            patch.object(file_watch.FileWatch, "_is_ours", _outside_scripts(file_watch.FileWatch._is_ours)),
             patch.object(script_memory, "atexit", SimpleNamespace(register=lambda _: None, unregister=lambda _: None)),
         ]
         logger = logging.getLogger("adpsgd_node")
@@ -255,6 +256,11 @@ def _sleeping(real: Any) -> Any:
         real(seconds) if strand is None else strand.sleep(seconds)
 
     return sleep
+
+
+def _outside_scripts(real: Any) -> Any:
+    """A daemon has a process of its own, so no script sees what it does to files."""
+    return lambda watch: strand_here() is None or real(watch)
 
 
 def _starting(real: Any) -> Any:
