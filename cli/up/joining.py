@@ -23,6 +23,7 @@ from adpsgd_node.checkpoint.run_folder import record_of
 from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, join_text, mapped_address, runtime_dir
 from adpsgd_node.daemon.config.credentials import credentials_of, open_files
 from adpsgd_node.daemon.config.join_token import MAX_TOKEN_LENGTH, JoinToken, decode_token, has_token
+from adpsgd_node.daemon.config.private_folder import KEY_FILE, prepare_key_folder, usual_key_file
 from adpsgd_node.daemon.config.settings import DEFAULT_LISTEN, HTTP_PORT_OFFSET, NodeConfig, split_address
 from adpsgd_node.daemon.control.admin import hold_name
 from adpsgd_node.daemon.control.node_files import record_end
@@ -46,7 +47,6 @@ from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import printable, read_text
 from adpsgd_node.wire.membership import decode_node_name, encode_node_name
 
-KEY_FILE = "run.key"
 PORT = split_address("listen", DEFAULT_LISTEN)[1]
 
 Given = dict[str, object]
@@ -107,6 +107,8 @@ def with_key(file: Path | None, given: Mapping[str, object], token: JoinToken | 
             f"{'--invite' if token is None else JOIN_VARIABLE} protects the run with a key, so it cannot be used with "
             f"{other}: leave out one of the two"
         )
+    output = compose(NodeConfig, file, _with_defaults(given, defaults, named)).folder
+    defaults["key_file"] = str(usual_key_file(output, str(defaults["key_file"])))
     if token is None:
         defaults |= _of_held_run(compose(NodeConfig, file, _with_defaults(given, defaults, named)), named)
     options = _with_defaults(given, defaults, named)
@@ -143,7 +145,7 @@ def _of_held_run(config: NodeConfig, named: Given) -> Given:
     if record is None:
         return found
     # The working directory may have been moved. And version 0.4.0 has not recorded which key is the run's.
-    keys = [Path(record.key_file), Path(Path(record.key_file).name)]
+    keys = [Path(record.key_file), usual_key_file(config.folder, Path(record.key_file).name)]
     if not record.key_file and not Path(KEY_FILE).exists():
         keys = sorted(Path().glob("run-*.key"), key=os.path.getmtime, reverse=True)
     key = next(filter(Path.is_file, keys), None)
@@ -174,6 +176,7 @@ def _provide_key(path: Path, keys: tuple[RunKey, ...]) -> None:
     """Write the key file unless it exists."""
     try:
         if not path.exists():
+            prepare_key_folder(path)
             write_keys(path, keys, replace=False)
     except ConfigError as error:
         if not path.exists():  # else another node in this folder has written it just now

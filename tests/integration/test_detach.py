@@ -24,6 +24,7 @@ from support.node_process import PATIENCE_S, TRAINER, Nodes
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 LOCAL = ("--membership=local", "--http=127.0.0.1:0", "--listen=127.0.0.1:0")
+PRIVATE = "runs/.adpsgd-private"
 
 
 async def type_in(nodes: Nodes, machine: str, line: str) -> subprocess.CompletedProcess[str]:
@@ -62,7 +63,7 @@ async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they
         for route in ("/", "/status", "/history", "/explain", "/metrics", "/readyz"):
             seen[name, route] = (await page(status.http_address, route)).encode()
     seen |= of_processes(nodes, "cmdline") | of_processes(nodes, "environ")
-    assert any(b"--key-file=run-" in content for content in of_processes(nodes, "cmdline").values())
+    assert any(f"--key-file={PRIVATE}/run-".encode() in content for content in of_processes(nodes, "cmdline").values())
 
     assert "adpsgd-node logs -f b" in second.stderr
     following = asyncio.create_task(type_in(nodes, "b", "adpsgd-node logs -f b"))
@@ -83,11 +84,11 @@ async def test_detached_nodes_show_the_token_only_once_and_continue_by_what_they
         seen[name, "explain"] = (await type_in(nodes, name, f"adpsgd-node explain {name}")).stdout.encode()
     files = (path for top in (nodes.folder, nodes.runtime) for path in top.rglob("*") if path.is_file())
     seen |= {path: path.read_bytes() for path in files}
-    (key,) = read_keys(nodes.folder / "a/run.key")
+    (key,) = read_keys(first_key := nodes.folder / "a" / PRIVATE / "run.key")
     private = key.private.private_numbers().private_value.to_bytes(32)
     secrets = [token[8:50].encode(), key.pem().splitlines()[3].encode(), private, private.hex().encode()]
     found = {place for place, content in seen.items() if any(secret in content for secret in secrets)}
-    assert found == {nodes.folder / "a/run.key", nodes.folder / f"b/run-{key.fingerprint}.key"}
+    assert found == {first_key, nodes.folder / "b" / PRIVATE / f"run-{key.fingerprint}.key"}
 
 
 @pytest.mark.slow
@@ -96,4 +97,6 @@ async def test_detach_ends_with_the_error_and_the_code_of_a_node_that_fails(node
     ended = await type_in(nodes, "a", shlex.join(words))
     assert ended.returncode == 9
     assert "did not take part in the run" in ended.stderr
-    assert ended.stderr.endswith(f"type: {shlex.join(words)}\n")
+    (stored,) = (nodes.folder / "a" / PRIVATE).glob("*.sh")
+    assert ended.stderr.endswith(f"type: bash {stored}\n")
+    assert stored.read_text().endswith(f" {shlex.join(words)}\n")

@@ -11,6 +11,7 @@ import pytest
 
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.daemon.config.private_folder import PRIVATE_FOLDER
 from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE, NetworkConfig
 from adpsgd_node.daemon.control.admin import request_checkpoint, request_invitation
 from adpsgd_node.daemon.membership.own_address import advertised_address
@@ -71,7 +72,7 @@ async def test_token_and_key_are_in_no_file_log_answer_or_command_line_but_the_k
     private = key.private.private_numbers().private_value.to_bytes(32)
     secrets = [token[8:50].encode(), key.pem().splitlines()[3].encode(), private, private.hex().encode()]
     found = {place for place, content in seen.items() if any(secret in content for secret in secrets)}
-    assert found == {nodes.folder / "run.key", second.folder / f"run-{key.fingerprint}.key"}
+    assert found == {nodes.folder / "run.key", second.folder / PRIVATE_FOLDER / f"run-{key.fingerprint}.key"}
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ def train(first: InstalledNode, second: InstalledNode, *, kernels: str, full: bo
     """
     for node in (first, second):
         (node.home / "train.py").write_text(regression_script(None if full else FEWER_POINTS))
-    first.type("adpsgd-node", "init", "--address=127.0.0.1", "--yes")  # for the key; its fixed ports may be taken
+    first.type("adpsgd-node", "init", "--address=127.0.0.1", "--key-file=run.key", "--yes")  # its ports may be taken
     second.type("/bin/cp", str(first.home / "run.key"), "run.key")
 
     status = first.start("--name=a", *UP, SLOW, "train.py")

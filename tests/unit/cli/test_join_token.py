@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -19,11 +20,12 @@ from adpsgd_node.daemon.control.node_files import ended_nodes
 from adpsgd_node.errors import ConfigError, JoinError
 from adpsgd_node.ids import RunId
 from adpsgd_node.net.interfaces import InterfaceAddress, Rank
-from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate
+from adpsgd_node.net.tls.run_key import new_key, read_keys, rotate, write_keys
 
 KEY = new_key()
 TOKEN = JoinToken(keys=(KEY,), addresses=("192.0.2.1:7400",), settings={"run": "mine", "auto": True})
 TEXT = encode_token(TOKEN)
+PRIVATE = Path("runs/.adpsgd-private")
 
 
 @pytest.fixture(autouse=True)
@@ -67,8 +69,32 @@ def test_the_old_command_keeps_the_key_that_a_rotation_has_stored() -> None:
 def test_invite_makes_a_key_once() -> None:
     network = config_of(None).network
     first = network.key_file.read_text()
-    assert (network.listen, network.key_file) == ("0.0.0.0:7400", Path("run.key"))
+    assert (network.listen, network.key_file) == ("0.0.0.0:7400", PRIVATE / "run.key")
     assert config_of(None).network.key_file.read_text() == first
+
+
+@pytest.mark.parametrize("token", [None, TOKEN])
+def test_git_does_not_take_a_new_key(token: JoinToken | None) -> None:
+    path = config_of(token).network.key_file
+    assert (path.parent, stat.S_IMODE(path.stat().st_mode)) == (PRIVATE, 0o600)
+    subprocess.run(["git", "init", "-q"], check=True)
+    assert subprocess.check_output(["git", "add", "--dry-run", "."]) == b""
+
+
+@pytest.mark.parametrize(("token", "name"), [(None, "run.key"), (TOKEN, f"run-{KEY.fingerprint}.key")])
+def test_a_key_in_the_working_folder_is_still_used(token: JoinToken | None, name: str) -> None:
+    write_keys(Path(name), (KEY,), replace=False)
+    assert config_of(token).network.key_file == Path(name)
+    assert not PRIVATE.exists()
+
+
+def test_invite_finds_the_key_of_a_token_after_the_project_was_moved(tmp_path, monkeypatch) -> None:
+    Path("old").mkdir()
+    monkeypatch.chdir("old")
+    joined = config_of(TOKEN)
+    write_run(joined.folder, RunRecord(run_id=RunId("mine"), key_file=str(joined.network.key_file.absolute())))
+    monkeypatch.chdir((tmp_path / "old").rename(tmp_path / "new"))
+    assert config_of(None, run="mine").network.key_file == joined.network.key_file
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
@@ -76,12 +102,14 @@ def test_invite_keeps_the_key_and_the_name_with_which_this_machine_has_trained(i
     joined, folder = config_of(TOKEN), Path("runs/mine/host-2")
     key_file = joined.network.key_file
     write_run(folder, RunRecord(run_id=RunId("mine"), key_file=str(key_file.absolute()) * is_recorded))
-    (folder / "name").write_text(f"{joined.name} host-2")
-    if is_recorded:  # a later token, whose run this machine has not trained
+    (folder / "name").write_text(f"{joined.name} host-2\n")
+    if not is_recorded:  # a release that did not record the key kept it in the working folder
+        key_file = key_file.rename(key_file.name)
+    else:  # a later token, whose run this machine has not trained
         config_of(JoinToken(keys=(new_key(),), addresses=TOKEN.addresses, settings={}))
     inviting = config_of(None, run="mine")
     assert (inviting.name, inviting.network.key_file.absolute()) == ("host-2", key_file.absolute())
-    assert config_of(None, run="another").network.key_file == Path("run.key")
+    assert config_of(None, run="another").network.key_file == PRIVATE / "run.key"
 
 
 def test_empty_seeds_override_those_of_a_token() -> None:
