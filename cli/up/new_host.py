@@ -135,7 +135,8 @@ class _Volume:
         """Reserve all folders of a name; return False if another node has one, or this user cannot write there."""
         claims = self._watch(name)
         if (wait_s := max((claim.wait_s for claim in claims), default=0.0)) >= WATCH_S / 2:
-            print(f"adpsgd-node: waiting up to {wait_s:.0f} s to see whether {name} still runs", file=sys.stderr)
+            with contextlib.suppress(OSError):  # the terminal has closed, or `--detach` has returned
+                print(f"adpsgd-node: waiting up to {wait_s:.0f} s to see whether {name} still runs", file=sys.stderr)
         with contextlib.suppress(OSError), contextlib.ExitStack() as reserved:
             for claim in claims:
                 if (lease := claim.reserve()) is None:
