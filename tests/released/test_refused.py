@@ -19,7 +19,7 @@ from support.released import TRAINER, released_program
 COMMIT = "cfa86fa6"
 TESTS = Path(__file__).parents[1]
 """The release's script imports a helper from here."""
-OF_EACH_START = {"boot", "command.txt", "node.log", "lock"}
+OF_EACH_START = ("boot", "command.txt", "node.log", "lock", ".lease-*", ".address")
 """Files in the output folder that hold nothing of the training."""
 
 
@@ -52,7 +52,8 @@ async def stop(node: NodeProcess) -> None:
 
 
 def stored(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and path.name not in OF_EACH_START}
+    files = (path for path in folder.rglob("*") if path.is_file())
+    return {path: path.read_bytes() for path in files if not any(map(path.match, OF_EACH_START))}
 
 
 async def is_refused(node: NodeProcess, folder: Path, before: dict[Path, bytes]) -> None:
