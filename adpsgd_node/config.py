@@ -116,11 +116,6 @@ class Setting:
         return bool(getattr(self.owner, "is_hidden", False))
 
     @property
-    def retired(self) -> bool:
-        """Whether the setting was removed. It is still read, so that its users get an explanation."""
-        return bool(getattr(self.owner, "retired", False))
-
-    @property
     def flag(self) -> str:
         """The command-line flag, without a unit of seconds: `--join-timeout` for `join_timeout_s`."""
         return _flag(self.name)
@@ -427,7 +422,7 @@ def _from_toml(path: Path, known: Mapping[str, Setting], other_names: Mapping[st
             )
         if key not in by_path:
             tables = {group[-1]: ".".join(group) for group in groups if group}
-            names = {name: ".".join(setting.path) for name, setting in known.items() if not setting.retired}
+            names = {name: ".".join(setting.path) for name, setting in known.items()}
             raise _unknown(".".join(key), str(path), tables | names, other_names)
         given[key[-1]] = _SetValue(value, f"{'.'.join(key)} in {path}")
     return given
@@ -455,7 +450,7 @@ def _from_environment(
         if not variable.startswith(ENVIRONMENT_PREFIX) or variable in _RESERVED or _is_service_link(variable, text):
             continue
         if variable not in variables:
-            names = {name: variable for variable, name in variables.items() if not known[name].retired}
+            names = {name: variable for variable, name in variables.items()}
             raise _unknown(variable, "the environment", names | {"config": _CONFIG, "join": JOIN_VARIABLE}, other_names)
         given[variables[variable]] = _SetValue(_unquoted(text), variable)
     return given

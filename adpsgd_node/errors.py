@@ -18,7 +18,7 @@
     +-- RunFinishedError       the run is finished, and another script than this one finished it
     |   +-- NothingLeftError   the run is finished, and this same script finished it: no failure
     +-- DisagreementError      at the end of the run this node's model differs from the others'; it is written
-    +-- PlaneError             a model buffer or its layout does not fit the model
+    +-- ModelBufferError       a model buffer or its layout does not fit the model
     +-- CheckpointError        a checkpoint could not be written, or an existing one cannot be used
     +-- ExportError            the average of a run's models, or the model of a checkpoint, could not be written
     +-- NoSuchNodeError        the node that a command is meant for does not run on this machine
@@ -53,6 +53,7 @@ __all__ = [
     "HandshakeError",
     "ImpersonationError",
     "JoinError",
+    "ModelBufferError",
     "ModelError",
     "ModelMissingError",
     "NameInUseError",
@@ -60,7 +61,6 @@ __all__ = [
     "NothingLeftError",
     "OversizeError",
     "PeerLostError",
-    "PlaneError",
     "PoisonedError",
     "RemoteError",
     "RunFinishedError",
@@ -128,7 +128,7 @@ class DeviceError(ModelError):
     """The device or its driver lacks what a node needs. Nothing is left on the device: `join` may be called again."""
 
 
-class PlaneError(AdpsgdError):
+class ModelBufferError(AdpsgdError):
     exit_code = 12
 
 

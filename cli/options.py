@@ -220,7 +220,7 @@ def _options(config_class: type[Any]) -> Iterator[inspect.Parameter]:
             else _metavar(setting.type),
             rich_help_panel=panel,
             show_default=False,
-            hidden=setting.retired or setting.is_hidden,
+            hidden=setting.is_hidden,
         )
         annotation: Any = Optional[bool] if is_flag else Optional[str]  # noqa: UP045 - typer wants it evaluated
         if _is_list(setting):

@@ -1,7 +1,7 @@
 """Compute and verify the checksum that each model file of this package has in its metadata.
 
 The checksum is the CRC-32 of all bytes after the header. It shows damage that leaves a file loadable, such as blocks of
-zeros. Files of version 0.8.0 and earlier have none, nor have those of other programs.
+zeros. A stored file may have none, as may one of another program.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.errors import PlaneError
+from adpsgd_node.errors import ModelBufferError
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
 from adpsgd_node.system import linux
@@ -75,12 +75,12 @@ class ModelBuffer(ABC):
 
     @classmethod
     def create(cls, layout: Layout) -> Self:
-        """Create a zeroed model buffer in anonymous shared memory. Raises `PlaneError` if that cannot be allocated.
+        """Create a zeroed model buffer in anonymous shared memory. Raises `ModelBufferError` if memory is short.
 
         The memory is not in /dev/shm, which has only 64 MB in most containers.
         """
         size = offsets_of(cls.sizes(layout))["end"]
-        fd = memory_file("adpsgd-plane")
+        fd = memory_file("adpsgd-model-buffer")
         try:
             os.ftruncate(fd, size)
             # Seal the size: if the file shrank, the other process would be killed by SIGBUS.
@@ -88,7 +88,7 @@ class ModelBuffer(ABC):
             model_buffer = cls(fd, layout, mmap.mmap(fd, size))
         except (OSError, ValueError, OverflowError) as error:
             os.close(fd)
-            raise PlaneError(
+            raise ModelBufferError(
                 f"cannot allocate {-(-size >> 20)} MiB of shared memory for the model ({error}): use a machine or "
                 "container with more memory"
             ) from error
@@ -100,17 +100,17 @@ class ModelBuffer(ABC):
     def attach(cls, fd: int, layout: Layout) -> Self:
         """Map the model buffer in the file `fd`, and take ownership of the descriptor.
 
-        Raises `PlaneError` if the model buffer does not have this `layout`.
+        Raises `ModelBufferError` if the model buffer does not have this `layout`.
         """
         size, needed = os.fstat(fd).st_size, offsets_of(cls.sizes(layout))["end"]
         if size != needed:
-            raise PlaneError(
+            raise ModelBufferError(
                 f"this node still holds another model than this script's: {size} bytes instead of {needed} bytes. "
                 "Stop this node, and start this node again"
             )
         model_buffer = cls(fd, layout, mmap.mmap(fd, size))
         if not np.array_equal(model_buffer._identity(), identity_of(layout, cls.KIND)):
-            raise PlaneError(
+            raise ModelBufferError(
                 "this node still holds another model than this script's, or runs another version of adpsgd-node than "
                 "the script. Stop this node, and start this node again"
             )

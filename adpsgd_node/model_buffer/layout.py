@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.errors import PlaneError
+from adpsgd_node.errors import ModelBufferError
 from adpsgd_node.ids import SchemaHash
 
 __all__ = [
@@ -104,7 +104,7 @@ class Layout:
     def build(cls, specs: Sequence[TensorSpec], chunk_bytes: int) -> Layout:
         """Place `specs` in their order, parameters before buffers.
 
-        Raises `PlaneError` if a tensor, the model or `chunk_bytes` is not supported.
+        Raises `ModelBufferError` if a tensor, the model or `chunk_bytes` is not supported.
         """
         _check_chunk_bytes(chunk_bytes)
         _check_specs(specs)
@@ -118,12 +118,12 @@ class Layout:
                     placements.append(Placement(spec, position, position + spec.elements))
                     position = _aligned(position + spec.elements)
         if position == 0:
-            raise PlaneError(
+            raise ModelBufferError(
                 "the model has no trainable floating-point parameter: set requires_grad=True for the parameters "
                 "that the run should train"
             )
         if position > MAX_ELEMENTS:
-            raise PlaneError(
+            raise ModelBufferError(
                 f"the model is too large: its parameters and buffers have {position / 1e9:.1f} billion elements, and "
                 f"adpsgd-node supports at most {MAX_ELEMENTS / 1e9:.1f} billion"
             )
@@ -195,27 +195,27 @@ def describe_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]
 
 def _check_chunk_bytes(chunk_bytes: int) -> None:
     if not MIN_CHUNK_BYTES <= chunk_bytes <= MAX_CHUNK_BYTES or chunk_bytes % MIN_CHUNK_BYTES:
-        raise PlaneError(
+        raise ModelBufferError(
             f"a chunk size of {chunk_bytes} bytes is not supported: choose a multiple of {MIN_CHUNK_BYTES}, at most "
             f"{MAX_CHUNK_BYTES >> 20} MiB"
         )
 
 
 def _check_specs(specs: Sequence[TensorSpec]) -> None:
-    """Raise `PlaneError` if there are too many tensors, or one of them is not supported."""
+    """Raise `ModelBufferError` if there are too many tensors, or one of them is not supported."""
     if len(specs) > MAX_TENSORS:
-        raise PlaneError(f"the model has {len(specs)} tensors, and adpsgd-node supports at most {MAX_TENSORS}")
+        raise ModelBufferError(f"the model has {len(specs)} tensors, and adpsgd-node supports at most {MAX_TENSORS}")
     names: set[str] = set()
     for spec in specs:
         if not spec.name or len(spec.name.encode()) > MAX_TENSOR_NAME_LENGTH or "\0" in spec.name:
-            raise PlaneError(
+            raise ModelBufferError(
                 f"the tensor name {spec.name[:80]!r} is not supported: names need 1 to {MAX_TENSOR_NAME_LENGTH} bytes, "
                 "and no NUL character"
             )
         if spec.name in names:
-            raise PlaneError(f"two tensors of the model are named {spec.name!r}: names must be unique")
+            raise ModelBufferError(f"two tensors of the model are named {spec.name!r}: names must be unique")
         if len(spec.shape) > MAX_DIMENSIONS or any(side < 0 for side in spec.shape):
-            raise PlaneError(
+            raise ModelBufferError(
                 f"the shape of tensor {spec} is not supported: at most {MAX_DIMENSIONS} dimensions, none negative"
             )
         names.add(spec.name)

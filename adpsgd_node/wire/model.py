@@ -222,9 +222,9 @@ class FetchHeader:
     stale: Annotated[StalePeers, many(_STALE_PEER, MAX_PASSED_ON)] = ()
     """The peers that the donor finds away or stale."""
     first_part: Annotated[int, CHUNK_COUNT] = 0
-    """The first part of a file that follows. Earlier versions always begin with 0."""
+    """The first part of a file that follows."""
     tensors: Annotated[tuple[TensorSpec, ...], _SENT_TENSORS] = ()
-    """The dtypes and shapes of the tensors that were requested by name. Earlier versions do not send them."""
+    """The dtypes and shapes of the tensors that were requested by name."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -105,7 +105,7 @@ def misplaced_option_warnings(command: Sequence[str], more: Sequence[str] = ()) 
 
 def _node_options(arguments: Sequence[str], more: Sequence[str]) -> list[str]:
     """Return the options of `up` among a script's arguments, without their values, which may be secrets."""
-    known = {setting.flag for setting in settings(NodeConfig) if not setting.retired}
+    known = {setting.flag for setting in settings(NodeConfig)}
     known |= {"--config", "--per-gpu", "--ranks", "--invite", "--fresh", "--detach", *more}
     flags = (word.partition("=")[0] for word in itertools.takewhile(lambda word: word != "--", arguments))
     return [flag for flag in flags if flag in known]

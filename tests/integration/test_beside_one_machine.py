@@ -46,7 +46,7 @@ def end_step():
 
 def buffer_of(tensor):
     "Return the kind of the model buffer: only with the shared one does the tensor live in the daemon's memory."
-    ranges = [line.split()[0].split("-") for line in open("/proc/self/maps") if "adpsgd-plane" in line]
+    ranges = [line.split()[0].split("-") for line in open("/proc/self/maps") if "adpsgd-model-buffer" in line]
     return "shared" if any(int(low, 16) <= tensor.data_ptr() < int(high, 16) for low, high in ranges) else "staged"
 """
 

@@ -176,7 +176,7 @@ class NodeProcess:
         """Map the daemon's model buffer; the mapping outlives the node."""
         for entry in Path(f"/proc/{self.pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):  # the daemon has closed this descriptor meanwhile
-                if "adpsgd-plane" in os.readlink(entry):
+                if "adpsgd-model-buffer" in os.readlink(entry):
                     fd = os.open(entry, os.O_RDWR | os.O_CLOEXEC)
                     model_buffer = SharedModelBuffer.attach(fd, Layout.build(specs, chunk_bytes))
                     self.model_buffers.append(model_buffer)

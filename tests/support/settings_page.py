@@ -32,8 +32,7 @@ def with_tables(text: str) -> str:
 def _tables() -> dict[str, list[str]]:
     tables: dict[str, list[str]] = {}
     for one in described(NodeConfig):
-        if not one.setting.retired:
-            tables.setdefault(one.setting.topic or TOP, []).append(_row(one))
+        tables.setdefault(one.setting.topic or TOP, []).append(_row(one))
     return tables
 
 

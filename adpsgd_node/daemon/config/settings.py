@@ -20,7 +20,7 @@ from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.topology import split
 from adpsgd_node.core.topology.graphs import Custom
 from adpsgd_node.daemon.config.emulation import EmulationConfig
-from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES, RetiredConfig
+from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES
 from adpsgd_node.ids import MAX_NAME_LENGTH, Address, valid_name
 from adpsgd_node.settings import address
 from adpsgd_node.settings.address import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
@@ -536,7 +536,6 @@ class NodeConfig:
     target: TargetConfig = field(default_factory=TargetConfig)
     trainer: TrainerConfig = field(default_factory=TrainerConfig)
     handicap: EmulationConfig = field(default_factory=EmulationConfig)
-    beyond: RetiredConfig = field(default_factory=RetiredConfig)
 
     def __post_init__(self) -> None:
         for key, text in (("name", self.name), ("run", self.run)):

@@ -1,16 +1,8 @@
-"""Give helpful errors for option names that are not settings of this version.
-
-`OTHER_NAMES` maps names that users know from other tools to this project's settings, for hints in error messages.
-`RetiredConfig` rejects options that were removed, and says so.
-"""
+"""Map names that users know from other tools to this project's settings, for hints in error messages."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import ClassVar
-
-from adpsgd_node.settings.setting import SettingError
 
 _BY_SETTING = {
     "name": "node_name node id node_id hostname",
@@ -41,22 +33,3 @@ _BY_SETTING = {
 
 OTHER_NAMES: Mapping[str, str] = {other: name for name, others in _BY_SETTING.items() for other in others.split()}
 """The name of our setting, by its name in other tools."""
-
-_GONE = "no value, because this option no longer exists: delete this option from your settings"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RetiredConfig:
-    """Options of version 0.1.0. A settings file that turns them off is still accepted."""
-
-    retired: ClassVar[bool] = True
-    """Hidden from `--help`."""
-
-    acceleration: bool = False
-    rate_correction: float = 0.0
-
-    def __post_init__(self) -> None:
-        if self.acceleration:
-            raise SettingError("acceleration", self.acceleration, _GONE)
-        if self.rate_correction:
-            raise SettingError("rate_correction", self.rate_correction, _GONE)

@@ -28,7 +28,7 @@ from adpsgd_node.daemon.hosting.agreeing import agree
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.task import in_thread
-from adpsgd_node.errors import CheckpointError, ExportError, PlaneError, PoisonedError
+from adpsgd_node.errors import CheckpointError, ExportError, ModelBufferError, PoisonedError
 from adpsgd_node.model_buffer import ModelBuffer, SharedModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.model_buffer.header import Command
@@ -81,7 +81,7 @@ class KeptResult:
                 continue
             since = min(since, loop_time())
             if loop_time() - since >= LATE_S + LATE_STEPS * usual_step_s(model_buffer.header):
-                with contextlib.suppress(ExportError, PlaneError):  # an export is under way, or memory is short
+                with contextlib.suppress(ExportError, ModelBufferError):  # an export is under way, or memory is short
                     await self._stand_in(model_buffer)
 
     def _is_run_over(self) -> bool:
@@ -272,7 +272,7 @@ class KeptResult:
 
 
 async def _copy_of(model_buffer: ModelBuffer) -> ModelBuffer:
-    """Return a new model buffer with the same parameters. Raises `PlaneError` if memory is short."""
+    """Return a new model buffer with the same parameters. Raises `ModelBufferError` if memory is short."""
     copy = SharedModelBuffer.create(model_buffer.layout)
     copy.header.step, copy.header.samples = model_buffer.header.step, model_buffer.header.samples
     for chunk in range(len(copy.layout.chunks)):

@@ -57,7 +57,7 @@ def command_with(
     own, script = _split(typed[1:])
     added, _ = _split(options)
     replaced = {_flag(option) for option in added}
-    values = {one.flag: functools.reduce(getattr, one.path, config) for one in settings(NodeConfig) if not one.retired}
+    values = {one.flag: functools.reduce(getattr, one.path, config) for one in settings(NodeConfig)}
     if replaced.intersection(_TARGETS):
         # An empty value resets a target that comes from the environment or from a file.
         elsewhere = set(_TARGETS) - replaced - {_flag(option) for option in own}

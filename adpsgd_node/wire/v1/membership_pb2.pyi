@@ -36,7 +36,6 @@ class Adascale(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ADASCALE_OFF: _ClassVar[Adascale]
     ADASCALE_ON: _ClassVar[Adascale]
-    ADASCALE_ENDED: _ClassVar[Adascale]
 
 class RefusalReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -65,7 +64,6 @@ BUFFERS_AVERAGED: Buffers
 BUFFERS_OWN: Buffers
 ADASCALE_OFF: Adascale
 ADASCALE_ON: Adascale
-ADASCALE_ENDED: Adascale
 REFUSAL_REASON_UNSPECIFIED: RefusalReason
 REFUSAL_REASON_RUN: RefusalReason
 REFUSAL_REASON_PROTOCOL: RefusalReason

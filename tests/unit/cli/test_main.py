@@ -80,7 +80,7 @@ def test_every_option_of_the_short_help_exists() -> None:
 def test_help_all_of_up_offers_every_setting_and_points_to_a_table_with_every_exit_code() -> None:
     help_text = CliRunner().invoke(build("up"), ["up", "--help-all"], env={"COLUMNS": "200"}).output
     for setting in settings(NodeConfig):
-        assert (f"{setting.flag} " in help_text) is not (setting.retired or setting.is_hidden), setting.flag
+        assert (f"{setting.flag} " in help_text) is not setting.is_hidden, setting.flag
     hidden = {setting.flag for setting in settings(NodeConfig) if setting.is_hidden}
     assert hidden == {"--slow", "--slow-link", "--emulate-step-ms", "--emulate-link-mbps"}
     assert "--trainer-fd" not in help_text

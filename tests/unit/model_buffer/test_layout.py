@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.errors import PlaneError
+from adpsgd_node.errors import ModelBufferError
 from adpsgd_node.model_buffer.layout import MAX_TENSOR_NAME_LENGTH, Layout, describe_difference
 
 
@@ -61,7 +61,7 @@ def test_difference_names_the_first_tensor_that_differs() -> None:
 
 @pytest.mark.parametrize("chunk_bytes", [0, 63, 100, -64, 1 << 25])
 def test_a_chunk_size_that_does_not_fit_is_refused(chunk_bytes: int) -> None:
-    with pytest.raises(PlaneError, match="chunk size"):
+    with pytest.raises(ModelBufferError, match="chunk size"):
         Layout.build([parameter("w", 2)], chunk_bytes)
 
 
@@ -75,7 +75,7 @@ def test_a_chunk_size_that_does_not_fit_is_refused(chunk_bytes: int) -> None:
     ],
 )
 def test_a_model_that_does_not_fit_is_refused(specs: list[TensorSpec], named: str) -> None:
-    with pytest.raises(PlaneError, match=named):
+    with pytest.raises(ModelBufferError, match=named):
         Layout.build(specs, 1 << 20)
 
 

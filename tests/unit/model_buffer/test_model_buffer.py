@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.core.tensor import Segment, TensorSpec
-from adpsgd_node.errors import PlaneError
+from adpsgd_node.errors import ModelBufferError
 from adpsgd_node.model_buffer.base import BLOCK_ELEMENTS
 from adpsgd_node.model_buffer.layout import Layout
 from adpsgd_node.model_buffer.shared import APPLIED_BUFFER, SharedModelBuffer
@@ -66,9 +66,9 @@ def test_the_view_is_taken_from_the_published_buffers(buffers: int) -> None:
 
 def test_a_model_buffer_of_another_size_or_schema_is_refused() -> None:
     daemon = SharedModelBuffer.create(layout(40))
-    with pytest.raises(PlaneError, match="still holds another model"):
+    with pytest.raises(ModelBufferError, match="still holds another model"):
         SharedModelBuffer.attach(os.dup(daemon.fd), layout(100_000))
-    with pytest.raises(PlaneError, match="another model"):
+    with pytest.raises(ModelBufferError, match="another model"):
         SharedModelBuffer.attach(os.dup(daemon.fd), layout(dtype="bfloat16"))
 
 

@@ -151,8 +151,6 @@ ALLREDUCE = {"algorithm": "allreduce", "world_size": "2"}
         ({"slow": "a=2,a=3"}, "slow = 'a=3': .*a has two"),
         ({"slow": ",".join(f"n{i}=2" for i in range(4097))}, "slow = '4097 entries': .*4096"),
         ({"emulate_link_mbps": "1e7"}, "emulate_link_mbps = 10000000.0: .*0 to 1000000"),
-        ({"acceleration": "true"}, "acceleration = .*no longer exists.*--acceleration"),
-        ({"rate_correction": "10"}, "rate_correction = .*no longer exists.*--rate-correction"),
     ],
 )
 def test_unusable_setting_is_refused_by_name(flags: dict[str, Any], message: str) -> None:
@@ -205,9 +203,3 @@ def test_each_node_takes_the_entry_with_its_own_name() -> None:
 def test_unusable_entry_is_quoted_with_the_form_wanted(key: str, entry: str) -> None:
     with pytest.raises(ConfigError, match=f"{key} = '{entry}': expected NODE=FACTOR"):
         composed(**{key: f"b=2,{entry}"})
-
-
-def test_a_file_that_turns_off_options_that_are_gone_is_read(tmp_path: Path) -> None:
-    file = tmp_path / "node.toml"
-    file.write_text("[beyond]\nacceleration = false\nrate_correction = 0\n")
-    assert compose(NodeConfig, file, {}, {}) == NodeConfig()
