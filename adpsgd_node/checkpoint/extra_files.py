@@ -33,6 +33,11 @@ SPEC_FILE = "tensors.json"
 MAX_SPEC_BYTES = 64 << 20
 """More than 100,000 tensors need."""
 
+COMPARED_FILE = "compared.txt"
+"""The digest of the frozen tensors with which the script has started, in hexadecimal. If their files are lost, it shows
+whether the script creates the same values."""
+MAX_COMPARED_BYTES = 256
+
 EXTRA_SAMPLES_FILE = "extra-samples.json"
 """The run's extra samples: those that the gain has not counted as progress (`core/gain`). They belong to the
 manifest's counters. A checkpoint without this file has no extra samples."""

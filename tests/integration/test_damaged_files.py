@@ -22,6 +22,7 @@ from adpsgd_node.daemon.control.admin import request_checkpoint
 from support import keeping_trainer
 from support.node_process import PATIENCE_S, NodeProcess, Nodes
 from support.release_0_3 import SCRIPTS
+from support.released import end_of
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -35,9 +36,24 @@ DAMAGES: dict[str, Callable[[bytes], bytes | None]] = {
     "zeroed at its end": lambda content: content[: len(content) * 9 // 10].ljust(len(content), b"\0"),
 }
 """What is left of a file's content; None: not even the file. A power cut may leave zeros where data was not written."""
-IRREPLACEABLE = ("*.key", "training.json")
-"""The files whose damage may end a node with an error, as nothing else says what they did."""
+IRREPLACEABLE = ("*.key", "training.json", "frozen-*.safetensors")
+"""The files whose damage may end a node with an error, as nothing else holds what they did."""
 INTERNAL_ERROR = 70
+PRETRAINED_SCRIPT = """
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel
+
+import adpsgd_node
+
+model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with adpsgd_node.join(model, optimizer, batch_size=2) as node:
+    while not node.should_stop:
+        tokens = torch.randint(16, (2, 8))
+        optimizer.zero_grad()
+        model(tokens, labels=tokens).loss.backward()
+        optimizer.step()
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +183,18 @@ async def test_a_stopped_run_ends_with_its_best_model_or_says_what_is_lost(nodes
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("damage", ["emptied", "removed", "zeroed at its end"])
+async def test_a_stopped_run_never_goes_on_with_other_frozen_parameters(nodes: Nodes, damage: str) -> None:
+    machine, best = await keeping_machine(nodes)
+    frozen = {name: values for name, values in best.items() if name.startswith("0.")}
+    # The best model would bring the frozen parameters back at the end, and an earlier checkpoint at the start.
+    (machine.output / "best.safetensors").unlink()
+    shutil.rmtree(machine.output / "checkpoints/000001")
+    faults = await faults_after(machine, damage, lambda _name, _node: differing(machine.model(), frozen))
+    assert not faults, report(faults)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_an_unchanged_script_ends_as_without_damage_and_keeps_its_best_file(nodes: Nodes, damage: str) -> None:
     machine = Machine(nodes, ["--auto"], [str(SCRIPTS / "saving.py"), "results"])
@@ -187,3 +215,39 @@ async def test_an_unchanged_script_ends_as_without_damage_and_keeps_its_best_fil
 
     faults = await faults_after(machine, damage, judge)
     assert not faults, report(faults)
+
+
+@pytest.mark.slow
+async def test_a_damaged_model_without_a_sound_last_checkpoint_never_gives_way_to_an_untrained_one(
+    nodes: Nodes,
+) -> None:
+    machine = Machine(nodes, ["--auto"], [str(SCRIPTS / "saving.py"), "results"])
+    node = machine.up(SLOW_EPOCH="4")
+    await node.until((machine.folder / "results/epoch-3.txt").exists, "four epochs")
+    await stop_with_two_checkpoints(node)
+    assert await machine.up().ended() == 0
+    expected, sound = machine.model(), nodes.folder / "sound"
+    copy_folder(machine.folder, sound)
+    for damaged in (1, 2):
+        copy_folder(sound, machine.folder)
+        checkpoints = sorted(machine.output.glob("checkpoints/0*/model.safetensors"))
+        for path in (machine.output / "model.safetensors", *checkpoints[-damaged:]):
+            path.write_bytes(bytes(path.stat().st_size))
+        node = machine.up()
+        if (code := await node.ended()) == 0:
+            assert not differing(machine.model(), expected, tolerance=1e-5), node.text()
+        else:
+            assert code != INTERNAL_ERROR, node.text()
+            assert not (machine.output / "model.safetensors").exists(), node.text()
+
+
+@pytest.mark.slow
+async def test_the_files_for_from_pretrained_are_written_again(nodes: Nodes) -> None:
+    (script := nodes.folder / "train.py").write_text(PRETRAINED_SCRIPT)
+    machine = Machine(nodes, ["--steps=20"], [str(script)])
+    assert await end_of(machine.up()) == 0
+    expected = {name: (machine.output / name).read_bytes() for name in ("config.json", "model.safetensors")}
+    (machine.output / "config.json").write_bytes(b"")
+    node = machine.up()
+    assert await end_of(node) == 0, node.text()
+    assert {name: (machine.output / name).read_bytes() for name in expected} == expected

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.disk import digest_of
 from adpsgd_node.checkpoint.extra_files import (
+    COMPARED_FILE,
     EXTRA_SAMPLES_FILE,
     OUTBOUND_FILE,
     PEER_MOMENTS_FILE,
@@ -318,6 +319,8 @@ class CheckpointWriter:
         if rest is None:
             return
         await in_thread(partial(draft.add_extra, REST_FILE, rest.encode()))
+        if rest.files and (digests := self._context.training.initial_digests) is not None:
+            await in_thread(partial(draft.add_extra, COMPARED_FILE, digests.digest.hex().encode()))
         for path in (self._store.trainer_folder / name for name in rest.files):
             with contextlib.suppress(FileNotFoundError):  # not written yet: the next checkpoint has it
                 if path.name not in self._frozen:

@@ -80,7 +80,13 @@ class Checkpointing:
         """Loop time at which the newest checkpoint was written; None: there is none."""
         self._saved_totals: tuple[int, int] | None = None
         """The run's steps and samples when the newest checkpoint was written."""
-        self.restorer = Restorer(self._store, context.run_id, lambda: context.training.model_buffer, thaw=context.thaw)
+        self.restorer = Restorer(
+            self._store,
+            context.run_id,
+            lambda: context.training.model_buffer,
+            thaw=context.thaw,
+            frozen_digests=lambda: context.training.initial_digests,
+        )
         self.final_model_writer = FinalModelWriter(context, self._store.folder, self._store.trainer_folder)
         self._problem = ""
         """Why the last checkpoint could not be written; empty if it was."""

@@ -9,7 +9,9 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.extra_files import (
+    COMPARED_FILE,
     EXTRA_SAMPLES_FILE,
+    MAX_COMPARED_BYTES,
     MAX_EXTRA_SAMPLES_BYTES,
     MAX_OUTBOUND_BYTES,
     MAX_SAMPLES_BYTES,
@@ -20,7 +22,13 @@ from adpsgd_node.checkpoint.extra_files import (
     with_extra_samples,
 )
 from adpsgd_node.checkpoint.from_model import DTYPES_KEY
-from adpsgd_node.checkpoint.frozen_file import FROZEN_PREFIX, MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors
+from adpsgd_node.checkpoint.frozen_file import (
+    FROZEN_PREFIX,
+    MAX_REST_FILE_BYTES,
+    REST_FILE,
+    FrozenTensors,
+    intact_frozen,
+)
 from adpsgd_node.checkpoint.manifest import Manifest
 from adpsgd_node.checkpoint.model_buffer_file import load_model
 from adpsgd_node.checkpoint.model_file import read_header, read_metadata
@@ -29,6 +37,7 @@ from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
 from adpsgd_node.core.assignment.order_seed import NO_SEED
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
+from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.daemon.checkpoint.script_checkpoint import ScriptCheckpoint
 from adpsgd_node.daemon.runtime.task import in_thread
 from adpsgd_node.errors import CheckpointError, SchemaMismatchError, TrainerError
@@ -71,12 +80,15 @@ class Restorer:
         model_buffer: Callable[[], ModelBuffer | None] = lambda: None,
         *,
         thaw: bool = False,
+        frozen_digests: Callable[[], FrozenDigests | None] = lambda: None,
     ) -> None:
         """Read the checkpoints of this run in `store`.
 
         model_buffer: returns the model buffer of the script; None while there is no script.
         thaw: whether the node was started with `--thaw`.
+        frozen_digests: returns those of the script, after it has loaded the files from `frozen`.
         """
+        self._frozen_digests = frozen_digests
         self._model_buffer, self._thaw = model_buffer, thaw
         self._thawed: dict[tuple[SchemaHash, SchemaHash], list[Placement]] = {}
         """For the schemas of a checkpoint and a script: the parameters that only the script averages."""
@@ -174,7 +186,10 @@ class Restorer:
         )
 
     async def load(self, checkpoint: Checkpoint, model_buffer: ModelBuffer) -> bool:
-        """Verify a checkpoint completely and read its model into `live`; if it is damaged, log why and return False."""
+        """Verify a checkpoint completely and read its model into `live`; if it is damaged, log why and return False.
+
+        Raises `CheckpointError` if the frozen parameters that belong to this model are lost.
+        """
         layout = model_buffer.layout
         thawed = self._thawed_since(checkpoint, layout.schema)
 
@@ -191,6 +206,7 @@ class Restorer:
             self._drop(checkpoint)
             self._refuse(error)
             return False
+        await in_thread(partial(self._check_frozen, checkpoint))
         if lacking:
             self._warn_of_frozen(f"{checkpoint.path} has no intact file with {join_names(lacking)}")
         newest = self.newest(None) or checkpoint
@@ -206,6 +222,23 @@ class Restorer:
                 path=checkpoint.path,
             )
         return True
+
+    def _check_frozen(self, checkpoint: Checkpoint) -> None:
+        """Raise `CheckpointError` if a file with frozen parameters is lost, and the script has other values."""
+        try:
+            stored, listed = checkpoint.read_extra(COMPARED_FILE, MAX_COMPARED_BYTES), checkpoint.extra_files()
+        except CheckpointError:  # `frozen` warns if their files are lost, too
+            return
+        own = self._frozen_digests()
+        if stored is None or own is None or stored == own.digest.hex().encode():
+            return
+        paths = [checkpoint.path / file.name for file in listed if file.name.startswith(FROZEN_PREFIX)]
+        if why := next((f"{path} is missing" for path in paths if not path.exists()), "") or intact_frozen(paths)[1]:
+            raise CheckpointError(
+                f"{why}. The run's model was trained with the frozen parameters in this file, and the script creates "
+                "other values. Restore the file from a backup, or let the "
+                "script create the earlier values. To train a new model, start with --fresh, which deletes nothing"
+            )
 
     def missing(self, schema: SchemaHash) -> MissingState | None:
         """Return what the newest checkpoint lacks of the optimizer state; None when nothing was lost."""

@@ -68,7 +68,7 @@ def hide_run_from_git(output: Path, run: str) -> None:
 def _hide_from_git(folder: Path) -> None:
     """Have git ignore all in a folder, unless the user has written other rules there. Raises `OSError`."""
     rules = folder / ".gitignore"
-    if not rules.exists() or not rules.stat().st_size:
+    if not rules.exists() or not rules.read_bytes().strip(b"\0"):  # a power cut may leave nothing, or zeros
         rules.write_text("*\n")
 
 

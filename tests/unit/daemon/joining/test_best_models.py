@@ -240,13 +240,13 @@ SOUND = {"w": entry(), "mask": entry(offsets=(8, 16))}
         (SOUND, [1, np.nan, 0, 0], "w is not finite"),
         (SOUND, [1, np.inf, 0, 0], "w is not finite"),
         (SOUND, [1, 2, 0, np.nan], "mask is not finite"),
-        (SOUND, [1, 2, 0], "another length"),
-        (SOUND, [1, 2, 0, 0, 0], "another length"),
+        (SOUND, [1, 2, 0], "damaged"),
+        (SOUND, [1, 2, 0, 0, 0], "damaged"),
         ({"w": entry()}, [1, 2], "only one of the two models has 'mask'"),
         ({**SOUND, "more": entry()}, [1, 2, 0, 0], "only one of the two models has 'more'"),
         ({**SOUND, "w": entry(shape=(1, 2))}, [1, 2, 0, 0], "w has another shape"),
         ({**SOUND, "w": entry(shape=(2.0,))}, [1, 2, 0, 0], "w has another shape"),
-        ({**SOUND, "mask": entry()}, [1, 2, 0, 0], "has another shape"),
+        ({**SOUND, "mask": entry()}, [1, 2], "has another shape"),
         ({**SOUND, "w": entry(dtype="F31")}, [1, 2, 0, 0], "damaged"),
         ({**SOUND, "w": 7}, [1, 2, 0, 0], "damaged"),
         ({**SOUND, "__metadata__": 7}, [1, 2, 0, 0], "sent another model"),
@@ -373,3 +373,11 @@ async def test_a_chosen_model_whose_node_has_died_is_copied_from_its_folder(grou
     original = leave_on_volume(tmp_path, GONE)
     node = joiner(group, tmp_path / "z", run=Run(BEGUN))
     assert filecmp.cmp(await node.fetch(GONE, giver.model_buffer, MODEL), original, shallow=False)
+
+
+async def test_a_node_that_has_lost_its_best_file_chooses_what_is_left_without_waiting(
+    group: DonorGroup, tmp_path: Path
+) -> None:
+    lost, left = Best(9.0, 50, "z", 1), Best(5.0, 100, "z", 2)
+    write(tmp_path / "z", left)
+    assert await asyncio.wait_for(joiner(group, tmp_path / "z", lost, patience_s=10 * LONG_S).choose(), LONG_S) == left

@@ -14,6 +14,7 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
 from adpsgd_node.checkpoint.run_file import RunRecord, read_run
+from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.best import Best, Choice
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
@@ -254,6 +255,19 @@ async def test_a_node_killed_before_it_wrote_the_model_of_a_longer_run_writes_it
     monkeypatch.setattr(keeper._context.checkpointing.restorer, "newest", lambda _: newest)
     await keeper.open()
     assert keeper.is_finished is over
+
+
+@pytest.mark.parametrize("content", [b"", bytes(500), b'{"version": 1, "ru'])
+async def test_a_damaged_record_gives_way_to_the_copy_in_a_checkpoint_and_is_written_again(
+    keep: Keep, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes
+) -> None:
+    (tmp_path / "run.json").write_bytes(content)
+    copy = RunRecord(run_id=RUN, state=replace(HAS_ONE, adascale=Mode.ON))
+    keeper = keep(run := Run())
+    monkeypatch.setattr(keeper._context.checkpointing.restorer, "run_record", lambda: copy)
+    await keeper.open()
+    assert run.state == copy.state
+    assert keeper.needs_saving
 
 
 async def test_a_cut_of_the_rate_that_only_the_checkpoint_has_is_kept(keep, monkeypatch):
