@@ -18,6 +18,7 @@ from adpsgd_node.daemon.config.private_folder import KEY_FILE, RUNS, prepare_key
 from adpsgd_node.daemon.config.settings import NodeConfig, default_name, split_address
 from adpsgd_node.daemon.membership.own_address import own_address
 from adpsgd_node.errors import AdpsgdError, ConfigError
+from adpsgd_node.system.utf8 import as_utf8
 
 PORT = 7400
 IPV6 = 6
@@ -168,6 +169,8 @@ def _quoted(text: str) -> str:
 
 
 def _write(path: Path, text: str) -> None:
+    if as_utf8(text) != text:
+        raise ConfigError(f"cannot write {path}: TOML has no place for a path that is not UTF-8. Give another path")
     try:
         path.write_text(text, "utf-8")
     except OSError as error:

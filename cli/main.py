@@ -5,6 +5,7 @@ Only the module of the command that runs is imported.
 
 from __future__ import annotations
 
+import io
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module
@@ -111,6 +112,8 @@ def main() -> None:
     Typer ends an interrupted command with exit code 130.
     """
     configure_grpc()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="surrogateescape")  # a path is printed as it is, even if it is not UTF-8
     try:
         refuse_misplaced_token(sys.argv[1:])
         build(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="adpsgd-node")

@@ -538,7 +538,7 @@ class LoggedTable:
         """Set the last value of a name. Returns False if the name is too long, or there is no room for a new one."""
         if self._places is None:
             self._places = {self._name(place): place for place in range(self._length())}
-        stored = name.encode()
+        stored = name.encode(errors="replace")  # it may be that of a data file
         place = self._places.get(stored)
         if place is None:
             if len(stored) > MAX_LOGGED_NAME_BYTES or len(self._places) == MAX_LOGGED:

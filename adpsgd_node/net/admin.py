@@ -16,6 +16,7 @@ import grpc.aio
 
 from adpsgd_node.errors import AdpsgdError, BindError, DeadlineError, RemoteError, UnreachableError, WireError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
+from adpsgd_node.system.utf8 import as_utf8
 
 SERVICE = "adpsgd.v1.Admin"
 MAX_CALLS = 16
@@ -100,9 +101,9 @@ class AdminServer:
             try:
                 return await handler(request)
             except WireError as error:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, as_utf8(str(error)))
             except AdpsgdError as error:
-                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, as_utf8(str(error)))
             except asyncio.CancelledError:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the daemon is shutting down")
             finally:

@@ -22,6 +22,7 @@ from adpsgd_node.net.bulk.pool import BulkAnswerStream
 from adpsgd_node.net.bulk.pooled_server import PooledServer
 from adpsgd_node.net.grpc_stream import AnswerStream
 from adpsgd_node.net.transport import CALLER, PROVEN_NAMES, Method, StreamHandler, StreamMethod, UnaryHandler
+from adpsgd_node.system.utf8 import as_utf8
 
 HANDLER_END_S = 5.0
 """How long the handler of a broken call may take to end by itself before it is cancelled."""
@@ -197,7 +198,7 @@ async def _abort_if_failed(task: asyncio.Future[Any], context: grpc.aio.Servicer
                 why = f"it could not read this message; install the same version of adpsgd-node on both nodes ({why})"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, why)
         case AdpsgdError():
-            await context.abort(grpc.StatusCode.ABORTED, str(error))
+            await context.abort(grpc.StatusCode.ABORTED, as_utf8(str(error)))
         case _:
             _log.error(
                 "a bug in adpsgd-node interrupted a request of another node (%s); nothing needs to be done: this "

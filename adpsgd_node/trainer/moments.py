@@ -23,6 +23,7 @@ from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.system.utf8 import utf8_path
 from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.model.frozen_saver import entries_of
@@ -89,7 +90,7 @@ def load_moments(path: Path, optimizers: Sequence[Optimizer], batch: int) -> Non
 
     batch: the samples in this node's step; 0 if they are not known. The moments of another batch have another size.
     """
-    with contextlib.suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
+    with contextlib.suppress(OSError, SafetensorError), utf8_path(path) as opened, safe_open(opened, "pt") as file:
         slices = {name: file.get_slice(name) for name in file.keys()}  # noqa: SIM118 - the file is not a dict
         shapes = {name: tuple(one.get_shape()) for name, one in slices.items() if one.get_dtype() in FLOATS}
         metadata, taken = file.metadata() or {}, set[str]()

@@ -18,9 +18,23 @@ from adpsgd_node.core.run.script_progress import ProgressUnit, ScriptProgress
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RELEASE, RunId
 from adpsgd_node.text import printable
-from adpsgd_node.wire import check, limits
+from adpsgd_node.wire import check
 from adpsgd_node.wire.membership import MAX_LINE_BYTES, REPORT
-from adpsgd_node.wire.rule import AS_IS, FINITE, SHORT_TEXT, Rule, coder, expect, form, many, node, only, unsent
+from adpsgd_node.wire.rule import (
+    ANY_TEXT,
+    DETAIL,
+    FINITE,
+    PATH,
+    SHORT_TEXT,
+    Rule,
+    coder,
+    expect,
+    form,
+    many,
+    node,
+    only,
+    unsent,
+)
 from adpsgd_node.wire.v1 import admin_pb2, membership_pb2
 
 STATUS_REQUEST = b""
@@ -30,7 +44,6 @@ MAX_STATUS_BYTES = 8 << 20
 MAX_MEMBERS = 10_000
 MAX_CALL_BYTES = 16 << 10
 """Largest message of the other calls: they contain a path, or a sentence about an error."""
-MAX_PATH_LENGTH = 4096
 MAX_TIMEOUT_S = 7 * 24 * 3600.0
 """Longest timeout that a request may set."""
 TIMEOUT: Rule[float] = expect(lambda value: 0 <= value <= MAX_TIMEOUT_S, f"between 0 and {MAX_TIMEOUT_S:g} seconds")
@@ -49,7 +62,7 @@ _WITHIN = only("timeout_s", TIMEOUT)
 """A request to be done within so many seconds; 0: within the daemon's own limit."""
 encode_drain_request, decode_drain_request = coder(admin_pb2.DrainRequest, _WITHIN, MAX_CALL_BYTES)
 encode_checkpoint_request, decode_checkpoint_request = coder(admin_pb2.CheckpointRequest, _WITHIN, MAX_CALL_BYTES)
-encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", AS_IS), MAX_STATUS_BYTES)
+encode_invitation, decode_invitation = coder(admin_pb2.InviteResponse, only("command", ANY_TEXT), MAX_STATUS_BYTES)
 
 
 class OtherReleaseError(WireError):
@@ -282,15 +295,17 @@ _AMOUNT = expect(lambda value: 0 <= value <= 2**64, "from 0 to 2^64")
 _UNIT = expect(lambda value: value <= max(ProgressUnit), "a known unit").after_read(ProgressUnit)
 _STATUS = form(
     Status,
-    AS_IS,
+    ANY_TEXT,
     self_member=_MEMBER.at("self"),
+    output=PATH,
+    checkpoint=PATH,
     worth=form(Worth, gain=FINITE, speed_up=FINITE, fraction=FINITE, clock_speed_up=FINITE),
-    progress=form(ScriptProgress, AS_IS, unit=_UNIT, done=_AMOUNT, total=_AMOUNT).at("script_progress"),
-    members=many(form(MemberStatus, AS_IS, member=_MEMBER, report=REPORT)),
-    evidence=form(Evidence, AS_IS, refused_by=many(AS_IS), unreached=many(AS_IS), summary=many(AS_IS)),
-    encounters=many(form(Encounter, AS_IS), MAX_ENCOUNTERS),
-    logged=many(form(Logged, AS_IS), MAX_LOGGED, "logged values"),
-    findings=many(form(Finding, AS_IS)),
+    progress=form(ScriptProgress, ANY_TEXT, unit=_UNIT, done=_AMOUNT, total=_AMOUNT).at("script_progress"),
+    members=many(form(MemberStatus, ANY_TEXT, member=_MEMBER, report=REPORT)),
+    evidence=form(Evidence, ANY_TEXT, refused_by=many(ANY_TEXT), unreached=many(ANY_TEXT), summary=many(ANY_TEXT)),
+    encounters=many(form(Encounter, ANY_TEXT), MAX_ENCOUNTERS),
+    logged=many(form(Logged, ANY_TEXT), MAX_LOGGED, "logged values"),
+    findings=many(form(Finding, ANY_TEXT)),
 )
 
 
@@ -319,8 +334,7 @@ encode_draining, decode_draining = coder(admin_pb2.DrainResponse, form(Draining)
 
 def encode_checkpointed(path: str, problem: str = "") -> bytes:
     """Encode the path of the checkpoint that was written, or the problem that prevented it."""
-    cut = problem[: limits.MAX_DETAIL_LENGTH]
-    return admin_pb2.CheckpointResponse(path=path, problem=cut).SerializeToString()
+    return admin_pb2.CheckpointResponse(path=PATH.write(path), problem=DETAIL.write(problem)).SerializeToString()
 
 
 def decode_checkpointed(data: bytes) -> tuple[str, str]:
@@ -328,5 +342,4 @@ def decode_checkpointed(data: bytes) -> tuple[str, str]:
     message = check.parsed(admin_pb2.CheckpointResponse, data, MAX_CALL_BYTES)
     if bool(message.path) == bool(message.problem):
         raise WireError("the response to a checkpoint request must have either a path or a problem")
-    check.at_most(len(message.path), MAX_PATH_LENGTH, "length of path")
-    return message.path, check.short_text(message.problem, "problem")
+    return PATH.read(message.path, "path"), check.short_text(message.problem, "problem")

@@ -10,16 +10,17 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from adpsgd_node.errors import WireError
+from adpsgd_node.system.utf8 import as_utf8
 from adpsgd_node.wire import check
-from adpsgd_node.wire.admin import MAX_MEMBERS, MAX_PATH_LENGTH, MAX_STATUS_BYTES, TIMEOUT
-from adpsgd_node.wire.rule import AS_IS, DETAIL, NAME, SHORT_TEXT, TOTAL, Rule, coder, form, many, only, text
+from adpsgd_node.wire.admin import MAX_MEMBERS, MAX_STATUS_BYTES, TIMEOUT
+from adpsgd_node.wire.rule import DETAIL, NAME, PATH, SHORT_TEXT, TOTAL, Rule, coder, form, many, only
 from adpsgd_node.wire.v1 import export_pb2, live_settings_pb2, target_pb2
 
 MAX_WHY_LENGTH = 300
 """Longest reason why one member is absent, in characters: a response may have thousands of them."""
 _ABSENCE: Rule[tuple[str, str]] = Rule(
     lambda absence, path: (NAME.read(absence.name, f"{path}.name"), SHORT_TEXT.read(absence.why, f"{path}.why")),
-    lambda absence: {"name": absence[0], "why": absence[1][:MAX_WHY_LENGTH]},
+    lambda absence: {"name": absence[0], "why": as_utf8(absence[1][:MAX_WHY_LENGTH])},
 )
 
 MAX_BYTES = 4 << 10
@@ -33,7 +34,7 @@ encode_live_settings_response, decode_live_settings_response = coder(
 class ExportRequest:
     """Asks a daemon for the average of its run's models."""
 
-    path: Annotated[str, text(MAX_PATH_LENGTH)] = ""
+    path: Annotated[str, PATH] = ""
     """Absolute path of the file to write; empty: a file in the node's output folder."""
     timeout_s: Annotated[float, TIMEOUT] = 0.0
     """0: the daemon's default."""
@@ -52,7 +53,7 @@ class ExportPart:
 class Exported:
     """The file that was written, or why there is none."""
 
-    path: Annotated[str, AS_IS] = ""
+    path: Annotated[str, PATH] = ""
     problem: Annotated[str, DETAIL] = ""
     steps: int = 0
     """Steps of the whole run."""

@@ -20,6 +20,7 @@ MAX_PROGRESS_ENTRIES = 16
 MAX_WINDOW = 64
 """Most chunks that an initiator may have sent before it knows that both sides have applied them."""
 
+MAX_PATH_LENGTH = 4096
 MAX_DETAIL_LENGTH = 1024
 """Longest explanatory text, in characters."""
 

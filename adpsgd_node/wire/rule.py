@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import enum
 import math
+import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -25,6 +26,7 @@ from google.protobuf.message import Message
 
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import MAX_BOOT, PROTOCOL_VERSION, Address, NodeId, RunId, SchemaHash, valid_name
+from adpsgd_node.system.utf8 import as_utf8
 from adpsgd_node.wire import check, limits
 
 T = TypeVar("T")
@@ -112,7 +114,7 @@ def text(longest: int) -> Rule[str]:
         check.at_most(len(value), longest, f"length of {path}")
         return value
 
-    return Rule(read)
+    return Rule(read, as_utf8)  # a message may name a file
 
 
 def sized(length: int) -> Rule[Any]:
@@ -166,6 +168,10 @@ def unsent(value: object = None) -> Rule[Any]:
 
 
 AS_IS: Rule[Any] = Rule()
+ANY_TEXT: Rule[str] = Rule(write=as_utf8)
+"""A text that only the size of its message limits."""
+PATH: Rule[str] = Rule(lambda value, path: text(limits.MAX_PATH_LENGTH).read(os.fsdecode(value), path), os.fsencode)
+"""A file's path, in a field of bytes, as it need not be UTF-8."""
 SHORT_TEXT = text(limits.MAX_DETAIL_LENGTH)
 DETAIL = SHORT_TEXT.before_write(lambda detail: detail[: limits.MAX_DETAIL_LENGTH])
 """An explanation: it is better cut than refused."""

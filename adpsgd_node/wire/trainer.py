@@ -26,6 +26,7 @@ from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.core.tensor import Segment, TensorSample, TensorSpec
 from adpsgd_node.errors import WireError
 from adpsgd_node.ids import RELEASE, RunId, SchemaHash
+from adpsgd_node.system.utf8 import as_utf8
 from adpsgd_node.text import printable
 from adpsgd_node.wire import check
 from adpsgd_node.wire.code import decode_imported
@@ -63,8 +64,10 @@ _TYPES: dict[object, dict[str, Any]] = {
     bool: {"type": Field.TYPE_BOOL},
     int: {"type": Field.TYPE_UINT64},
     float: {"type": Field.TYPE_DOUBLE},
-    str: {"type": Field.TYPE_STRING},
+    str: {"type": Field.TYPE_BYTES},  # a field for strings takes no path that is not UTF-8
     bytes: {"type": Field.TYPE_BYTES},
+    RunId: {"type": Field.TYPE_STRING},
+    SchemaHash: {"type": Field.TYPE_BYTES},
     TensorSpec: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSpec"},
     TensorSample: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.TensorSample"},
     DataSums: {"type": Field.TYPE_MESSAGE, "type_name": ".adpsgd.v1.DataSums"},
@@ -86,7 +89,7 @@ def private_proto(name: str, group: str, kinds: Mapping[str, type]) -> type[Mess
     dependencies = [model_pb2.DESCRIPTOR.name, membership_pb2.DESCRIPTOR.name]
     file = FileDescriptorProto(name=name, package=package, syntax="proto3", dependency=dependencies)
     frame = file.message_type.add(name=name, oneof_decl=[{"name": group}])
-    frame.field.add(name="release", number=1, **_described(str))
+    frame.field.add(name="release", number=1, label=Field.LABEL_OPTIONAL, type=Field.TYPE_STRING)
     for field_name, kind in kinds.items():
         hints = enumerate(get_type_hints(kind).items(), 1)
         fields = [Field(name=attribute, number=number, **_described(hint)) for number, (attribute, hint) in hints]
@@ -102,12 +105,24 @@ def _described(hint: Any) -> dict[str, Any]:
     """Return label and type of the protobuf field for a value of this type."""
     label = Field.LABEL_REPEATED if get_origin(hint) in (tuple, Mapping) else Field.LABEL_OPTIONAL
     each = get_args(hint)[0] if get_origin(hint) is tuple else hint
-    return {"label": label, **_TYPES[getattr(each, "__supertype__", each)]}  # of a NewType, what it stands for
+    return {"label": label, **_TYPES[each]}
 
 
 def _read_text(text: str, path: str) -> str:
-    check.at_most(len(text.encode()), MAX_TEXT_BYTES, f"bytes of {path}")
+    check.at_most(len(_write_text(text)), MAX_TEXT_BYTES, f"bytes of {path}")
     return text
+
+
+def _read_bytes_of_text(data: bytes, path: str) -> str:
+    try:
+        return _read_text(data.decode(errors="surrogatepass"), path)
+    except UnicodeDecodeError:
+        raise WireError(f"{path}: it is not a text") from None
+
+
+def _write_text(text: str) -> bytes:
+    """Encode any text, also with the surrogates that stand for the bytes of a file name that is not UTF-8."""
+    return text.encode(errors="surrogatepass")
 
 
 def _read_rest(data: bytes, _path: str) -> bytes:
@@ -127,8 +142,8 @@ def _read_tensor(message: model_pb2.TensorSpec, _path: str) -> TensorSpec:
     return TensorSpec(name, tuple(message.shape), _read_text(message.dtype, f"dtype of tensor {name}"), segment)
 
 
-_TEXT = Rule(_read_text)
-_CUT = _TEXT.before_write(lambda text: text.encode()[:MAX_TEXT_BYTES].decode(errors="ignore"))
+_TEXT = Rule(_read_bytes_of_text, _write_text)
+_CUT = _TEXT.before_write(lambda text: as_utf8(text).encode()[:MAX_TEXT_BYTES].decode(errors="ignore"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -265,7 +280,7 @@ class Go:
     """Whether the counters of an unchanged script follow the run. See `RunState.follows_counters`."""
     edits: int = 0
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
-    other_script_folders: Annotated[tuple[str, ...], many(AS_IS)] = ()
+    other_script_folders: Annotated[tuple[str, ...], many(_TEXT)] = ()
     """The `Attached.script_folder` of each other node of the run that has its folder beside this node's."""
     saved_epochs: Annotated[tuple[int, ...], many(AS_IS, 1)] = ()
     """`Save.epochs` of the checkpoint of this run from which the script has resumed; empty: it has not."""

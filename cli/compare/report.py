@@ -21,6 +21,7 @@ from adpsgd_cli.demo.verdict import widest_distance, worst_result
 from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.setting import choice
+from adpsgd_node.system.utf8 import as_utf8
 from adpsgd_node.tasks.history import HISTORY_FILE
 
 SIZE_INCHES = (10.0, 12.0)
@@ -165,7 +166,7 @@ class Report:
         """Add a row, and write all files again."""
         self._rows.append(row)
         markdown, as_json, as_csv, plot = (self._folder / name for name in FILES)
-        markdown.write_text(self.markdown() + "\n")
+        markdown.write_text(as_utf8(self.markdown()) + "\n")
         as_json.write_text(json.dumps(self.result(), indent=1) + "\n")
         with as_csv.open("w", newline="") as file:
             writer = csv.DictWriter(file, [field.name for field in fields(Row)])

@@ -24,6 +24,7 @@ from adpsgd_node.errors import BindError
 from adpsgd_node.ids import Address
 from adpsgd_node.net.acceptor import why_not_bound
 from adpsgd_node.settings.address import is_ip_address, is_loopback, is_wildcard, split_address
+from adpsgd_node.system.utf8 import as_utf8
 from adpsgd_node.telemetry.log import EventLog, OncePer
 from adpsgd_node.telemetry.metrics import CONTENT_TYPE
 
@@ -292,7 +293,7 @@ def _for_client(request: web.Request, content: object) -> Any:
 
 
 def _text(text: str, status: int = 200) -> web.Response:
-    return web.Response(text=text, status=status)
+    return web.Response(text=as_utf8(text), status=status)
 
 
 def _wants_page(request: web.Request) -> bool:

@@ -11,10 +11,12 @@ import hashlib
 import os
 from pathlib import Path
 
+from adpsgd_node.checkpoint.disk import read_small
 from adpsgd_node.daemon.config.private_folder import create_private_folder, private_folder
 from adpsgd_node.daemon.run.next_commands import StartCommand
+from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.file_sync import write_atomically
-from adpsgd_node.text import read_text, shell_join
+from adpsgd_node.text import shell_join
 
 COMMAND_FILE = "command.txt"
 """File in the output folder with two lines: the node's working directory, and the command that starts it again."""
@@ -27,19 +29,20 @@ def store_command(output: Path, command: StartCommand) -> str:
     if command.true != command.shown:
         with contextlib.suppress(OSError):  # the user then has to fill in the arguments
             shown = shell_join(["bash", str(_store_privately(output, command.true))])
-    with contextlib.suppress(OSError, UnicodeError):  # the file is a convenience: the log has the command, too
+    with contextlib.suppress(OSError):  # the file is a convenience: the log has the command, too
         (output / COMMAND_FILE).unlink(missing_ok=True)
         if shown:
-            (output / COMMAND_FILE).write_text(f"{os.getcwd()}\n{shown}\n", encoding="utf-8")
+            (output / COMMAND_FILE).write_bytes(os.fsencode(f"{os.getcwd()}\n{shown}\n"))
     return shown
 
 
 def stored_command(output: Path) -> str:
     """Return the command that starts a folder's node again, from the present directory; empty if it is not known."""
     try:
-        directory, _, command = read_text(output / COMMAND_FILE, MAX_COMMAND_BYTES).strip().partition("\n")
+        # A file that is cut short lacks its last line end, and may hold another command.
+        directory, command, _ = os.fsdecode(read_small(output / COMMAND_FILE, MAX_COMMAND_BYTES)).rsplit("\n", 2)
         return command if directory == os.getcwd() or not command else f"{shell_join(['cd', directory])} && {command}"
-    except (OSError, ValueError):
+    except (OSError, CheckpointError, ValueError):
         return ""
 
 

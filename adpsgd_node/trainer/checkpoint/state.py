@@ -25,6 +25,7 @@ import torch
 from torch import serialization
 
 from adpsgd_node.errors import TrainerError
+from adpsgd_node.system.utf8 import utf8_path
 from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.checkpoint.optimizer_state import (
     PendingParamGroups,
@@ -437,7 +438,8 @@ def read_state(path: str, *, mmap: bool = False) -> Any:
     of_script = list(serialization.get_safe_globals())
     serialization.add_safe_globals(allowed)
     try:
-        return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
+        with utf8_path(path) as opened:
+            return torch.load(opened, map_location="cpu", weights_only=True, mmap=mmap)
     finally:
         serialization.clear_safe_globals()
         serialization.add_safe_globals(of_script)

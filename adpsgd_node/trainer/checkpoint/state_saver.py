@@ -320,7 +320,7 @@ class StateSaver:
 
 def _write_error(folder: Path, number: int, why: str) -> None:
     with contextlib.suppress(OSError):  # the daemon then reports that the reason is not known
-        (folder / STATE_ERROR_FILE.format(number)).write_text(why)
+        (folder / STATE_ERROR_FILE.format(number)).write_text(why, errors="replace")
 
 
 class UrgentSave:

@@ -34,6 +34,7 @@ from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.core.tensor import QUANT_STATE, SampleKind, TensorSample, can_load
 from adpsgd_node.errors import CheckpointError, ModelError, TrainerError
 from adpsgd_node.system.file_sync import write_atomically
+from adpsgd_node.system.utf8 import utf8_path
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.frozen import FrozenTensor, TensorDigests, current_tensors, fingerprints
@@ -180,7 +181,7 @@ class FrozenSaver:
             stored: dict[str, Any] = {}  # the open file that has the valid value, by the tensor's name
             try:
                 for path in paths:
-                    file = files_open.enter_context(safe_open(path, "pt"))
+                    file = files_open.enter_context(safe_open(files_open.enter_context(utf8_path(path)), "pt"))
                     stored |= dict.fromkeys(file.keys(), file)
                 changed = self._load(stored, compare=not asked_for)
             except (OSError, SafetensorError) as error:

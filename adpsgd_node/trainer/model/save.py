@@ -35,6 +35,7 @@ from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
 from adpsgd_node.system.file_sync import sync_file
+from adpsgd_node.system.utf8 import utf8_path
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import entries_of
 from adpsgd_node.trainer.model.precision import take_samples
@@ -218,7 +219,7 @@ def take_best(model: nn.Module, path: Path, keep: Collection[str]) -> None:
     state = StateTensors(model)
     tensors, _ = state.distinct()
     try:
-        with safe_open(path, "pt") as stored, torch.no_grad():
+        with utf8_path(path) as opened, safe_open(opened, "pt") as stored, torch.no_grad():
             names = set(stored.keys())
             cast = {
                 name: tensor

@@ -17,6 +17,7 @@ from adpsgd_node.core.joining.project_code import (
 )
 from adpsgd_node.resume.files.config_files import CONFIG_FILES
 from adpsgd_node.system.source_files import is_command, is_installed, source_digests
+from adpsgd_node.text import printable
 
 
 def imported_code() -> tuple[ProjectCode, dict[str, str]]:
@@ -43,7 +44,9 @@ def imported_code() -> tuple[ProjectCode, dict[str, str]]:
         script = os.path.basename(main)
         paths[script] = main
     settings = CONFIG_FILES.found(main, paths.values())
-    names, paths = [*settings, *names], settings | paths
+    # A name has to be printable, and that of a file need not even be UTF-8.
+    script, names = printable(script), [printable(name) for name in (*settings, *names)]
+    paths = {printable(name): path for name, path in (settings | paths).items()}
     digests = source_digests(((name, Path(paths[name])) for name in (script, *names) if is_valid_path(name)), MAX_FILES)
     versions = {name: _version(name) for name in (*MAIN_PACKAGES, package) if is_valid_name(name)}
     code = ProjectCode(

@@ -115,8 +115,8 @@ class StatusResponse(_message.Message):
     http_address: str
     trainer_pid: int
     trainer_restarts: int
-    output: str
-    checkpoint: str
+    output: bytes
+    checkpoint: bytes
     checkpoint_age_s: float
     stalled: bool
     busy: str
@@ -135,7 +135,7 @@ class StatusResponse(_message.Message):
     sent_bytes: int
     sent_bytes_per_s: float
     script_progress: ScriptProgress
-    def __init__(self, self_: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[str] = ..., checkpoint: _Optional[str] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ..., script_progress: _Optional[_Union[ScriptProgress, _Mapping]] = ...) -> None: ...
+    def __init__(self, self_: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., run_id: _Optional[str] = ..., version: _Optional[str] = ..., insecure: bool = ..., algorithm: _Optional[str] = ..., topology: _Optional[str] = ..., codec: _Optional[str] = ..., uptime_s: _Optional[float] = ..., step: _Optional[int] = ..., samples: _Optional[int] = ..., samples_per_s: _Optional[float] = ..., loss: _Optional[float] = ..., accuracy: _Optional[float] = ..., exchanges_initiated: _Optional[int] = ..., exchanges_responded: _Optional[int] = ..., consensus_distance: _Optional[float] = ..., steps_total: _Optional[int] = ..., samples_total: _Optional[int] = ..., samples_target: _Optional[int] = ..., unsettled: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., http_address: _Optional[str] = ..., trainer_pid: _Optional[int] = ..., trainer_restarts: _Optional[int] = ..., output: _Optional[bytes] = ..., checkpoint: _Optional[bytes] = ..., checkpoint_age_s: _Optional[float] = ..., stalled: bool = ..., busy: _Optional[str] = ..., credentials: _Optional[str] = ..., kernels: _Optional[str] = ..., encounters: _Optional[_Iterable[_Union[Encounter, _Mapping]]] = ..., evidence: _Optional[_Union[Evidence, _Mapping]] = ..., logged: _Optional[_Iterable[_Union[Logged, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., averaging: _Optional[str] = ..., worth: _Optional[_Union[Worth, _Mapping]] = ..., script: _Optional[str] = ..., epochs_done: _Optional[float] = ..., epochs_target: _Optional[float] = ..., learning_rate: _Optional[float] = ..., sent_bytes: _Optional[int] = ..., sent_bytes_per_s: _Optional[float] = ..., script_progress: _Optional[_Union[ScriptProgress, _Mapping]] = ...) -> None: ...
 
 class ScriptProgress(_message.Message):
     __slots__ = ("unit", "done", "total", "samples_are_steps")
@@ -257,9 +257,9 @@ class CheckpointResponse(_message.Message):
     __slots__ = ("path", "problem")
     PATH_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
-    path: str
+    path: bytes
     problem: str
-    def __init__(self, path: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
+    def __init__(self, path: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class InviteRequest(_message.Message):
     __slots__ = ()

@@ -59,9 +59,9 @@ class ExportRequest(_message.Message):
     __slots__ = ("path", "timeout_s")
     PATH_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
-    path: str
+    path: bytes
     timeout_s: float
-    def __init__(self, path: _Optional[str] = ..., timeout_s: _Optional[float] = ...) -> None: ...
+    def __init__(self, path: _Optional[bytes] = ..., timeout_s: _Optional[float] = ...) -> None: ...
 
 class ExportPart(_message.Message):
     __slots__ = ("name", "step", "samples")
@@ -90,11 +90,11 @@ class ExportResponse(_message.Message):
     PARTS_FIELD_NUMBER: _ClassVar[int]
     ABSENCES_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
-    path: str
+    path: bytes
     problem: str
     steps: int
     samples: int
     parts: _containers.RepeatedCompositeFieldContainer[ExportPart]
     absences: _containers.RepeatedCompositeFieldContainer[ExportAbsence]
     missing: str
-    def __init__(self, path: _Optional[str] = ..., problem: _Optional[str] = ..., steps: _Optional[int] = ..., samples: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[ExportPart, _Mapping]]] = ..., absences: _Optional[_Iterable[_Union[ExportAbsence, _Mapping]]] = ..., missing: _Optional[str] = ...) -> None: ...
+    def __init__(self, path: _Optional[bytes] = ..., problem: _Optional[str] = ..., steps: _Optional[int] = ..., samples: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[ExportPart, _Mapping]]] = ..., absences: _Optional[_Iterable[_Union[ExportAbsence, _Mapping]]] = ..., missing: _Optional[str] = ...) -> None: ...

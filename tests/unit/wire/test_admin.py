@@ -24,6 +24,7 @@ from adpsgd_node.wire.admin import (
     encode_status,
 )
 from adpsgd_node.wire.commands import Exported, ExportPart, TargetChange, TargetChanged
+from adpsgd_node.wire.limits import MAX_PATH_LENGTH
 from adpsgd_node.wire.v1 import admin_pb2
 from adpsgd_node.wire.v1 import export_pb2 as pb
 from support.status import example_status
@@ -108,13 +109,13 @@ def test_a_checkpoints_path_or_problem_comes_out_as_it_went_in() -> None:
         (decode_status, admin_pb2.StatusResponse()),
         (decode_status, admin_pb2.StatusResponse(run_id="r")),
         (admin.decode_checkpointed, admin_pb2.CheckpointResponse()),
-        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path="/out", problem="disk full")),
-        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path="p" * (admin.MAX_PATH_LENGTH + 1))),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path=b"/out", problem="disk full")),
+        (admin.decode_checkpointed, admin_pb2.CheckpointResponse(path=b"p" * (MAX_PATH_LENGTH + 1))),
         (admin.decode_checkpointed, admin_pb2.CheckpointResponse(problem="p" * (admin.MAX_CALL_BYTES + 1))),
         (commands.decode_exported, pb.ExportResponse()),
-        (commands.decode_exported, pb.ExportResponse(path="/out", problem="disk full")),
-        (commands.decode_exported, pb.ExportResponse(path="/out", parts=[pb.ExportPart(name="a/b")])),
-        (commands.decode_exported, pb.ExportResponse(path="/out", absences=[{"name": "a", "why": "x" * 5000}])),
+        (commands.decode_exported, pb.ExportResponse(path=b"/out", problem="disk full")),
+        (commands.decode_exported, pb.ExportResponse(path=b"/out", parts=[pb.ExportPart(name="a/b")])),
+        (commands.decode_exported, pb.ExportResponse(path=b"/out", absences=[{"name": "a", "why": "x" * 5000}])),
     ],
 )
 def test_an_answer_that_says_nothing_or_too_much_is_refused(
@@ -126,12 +127,14 @@ def test_an_answer_that_says_nothing_or_too_much_is_refused(
 
 def test_what_is_exported_comes_out_as_it_went_in() -> None:
     parts, absences = (ExportPart("n0", 7, 70), ExportPart("n1", 5, 50)), (("n2", "it is dead"),)
-    exported = Exported(path="/out/a", steps=12, samples=120, parts=parts, absences=absences, missing="head.weight")
+    exported = Exported(
+        path="/out/\udce4", steps=12, samples=120, parts=parts, absences=absences, missing="head.weight"
+    )
     for sent in (exported, Exported(problem="disk full")):
         assert commands.decode_exported(commands.encode_exported(sent)) == sent
     long = commands.encode_exported(dataclasses.replace(exported, absences=(("n2", "x" * 5000),)))
     assert commands.decode_exported(long).absences == (("n2", "x" * commands.MAX_WHY_LENGTH),)
-    request = commands.ExportRequest(path="/out/a.safetensors", timeout_s=2.5)
+    request = commands.ExportRequest(path="/out/\udce4.safetensors", timeout_s=2.5)
     assert commands.decode_export_request(commands.encode_export_request(request)) == request
 
 

@@ -43,6 +43,8 @@ FRAMES: list[wire.TrainerFrame] = [
     wire.Agreed(consensus_distance=1e-4, steps_total=9, samples_total=1 << 40, members=4),
     wire.Agreed(consensus_distance=1.0, steps_total=9, samples_total=90, members=4, apart="they differ in base.weight"),
     wire.Saved("out/n0/model.safetensors"),
+    wire.Saved("L\udce4ufe/model.safetensors"),
+    wire.Go(other_script_folders=("L\udce4ufe",)),
     wire.DataRead(DataSums(values=(1.5, 0.0), size=7, augmented=1, platform=9, varies=True)),
     wire.EndRun(vote=True),
     wire.EndRun(vote=True, withdrawn=True),
@@ -83,7 +85,7 @@ def test_bytes_that_are_no_frame_are_refused(named: str) -> None:
 
 def test_a_frame_of_another_release_is_refused_with_both_names() -> None:
     with pytest.raises(WireError, match=f"One runs adpsgd-node {RELEASE}, the other adpsgd-node 99.0"):
-        wire.decode(b"\n\x0499.0" + wire.FRAME_PROTO(failed={"code": "JoinError"}).SerializeToString())
+        wire.decode(b"\n\x0499.0" + wire.FRAME_PROTO(failed={"code": b"JoinError"}).SerializeToString())
 
 
 def test_a_length_over_the_limit_is_refused_before_anything_is_read() -> None:
@@ -113,8 +115,8 @@ def test_a_frame_whose_fields_have_changed_is_refused_and_the_others_are_read() 
 
     other = private_proto("OtherFrame", "frame", {"saved": Saved, "failed": wire.Failed})
     with pytest.raises(WireError, match="different versions"):
-        wire.decode(other(release=RELEASE, saved={"path": "model"}).SerializeToString())
-    assert wire.decode(other(release=RELEASE, failed={"code": "JoinError"}).SerializeToString()) == wire.Failed(
+        wire.decode(other(release=RELEASE, saved={"path": b"model"}).SerializeToString())
+    assert wire.decode(other(release=RELEASE, failed={"code": b"JoinError"}).SerializeToString()) == wire.Failed(
         "JoinError", ""
     )
 

@@ -387,7 +387,7 @@ class FailureReports:
         why = " ".join(str(error).partition(_STACK)[0].split())
         reason = f"{self._rank} the training script at {self._host} failed with {type(error).__name__}: {why}"
         with contextlib.suppress(RuntimeError):  # the store is gone: no other trainer can be reached
-            store.set(_KEY, reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore"))
+            store.set(_KEY, reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore"))
         self._wait_for_all(store)
 
     def end(self, store: Any) -> None:
