@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import stat
 from pathlib import Path
 
@@ -24,6 +25,8 @@ def private_folder(output: Path) -> Path:
     output = Path(os.path.abspath(output))
     if output.parent.parent.name == RUNS:  # one for all runs, as a join token may serve several in a row
         return output.parent.parent / PRIVATE_FOLDER
+    if re.search(r"-gpu\d+$", output.name):  # with --per-gpu, the user's --output is the folder above
+        output = output.parent
     beside = [] if os.path.ismount(output) else [output.parent]  # above a volume is the container's own disk
     for place in (*beside, Path.cwd()):
         if not place.is_relative_to(output) and _is_own(place):
