@@ -259,6 +259,10 @@ class Swim:
         )
         return response, self._add_follow_ups(effects, now)
 
+    def ask_other_seeds(self) -> tuple[Effect, ...]:
+        """After joining nodes without a model, ask further seeds at once: these may train the run already."""
+        return () if self._is_begun() else tuple(self._joining.ask_unreached_seeds(self._reached))
+
     def collect(self, caller: NodeId) -> tuple[Packet, ...]:
         """Remove and return the packets for an outbound-only member that is calling, including the answer to it."""
         self._uninformed.discard(caller)
@@ -394,8 +398,11 @@ class Swim:
 
         That happens when nodes are upgraded one by one: the first machine has no seeds, and new pods admit each other.
         """
-        is_begun_here = self._has_had_model or any(member.phase in HOLDING for member in self.live())
-        return refusal.reason is RefusalReason.PROTOCOL and refuser.phase in HOLDING and not is_begun_here
+        return refusal.reason is RefusalReason.PROTOCOL and refuser.phase in HOLDING and not self._is_begun()
+
+    def _is_begun(self) -> bool:
+        """Return whether this node has had the run's model, or a live member has it."""
+        return self._has_had_model or any(member.phase in HOLDING for member in self.live())
 
     def _reconnect(self, now: float) -> list[Effect]:
         """Try to reach dead members, and seeds without a known live member; schedule the next attempt."""

@@ -340,6 +340,8 @@ class MembershipIo:
                 self.shut_out = ""
                 self._log_joined(seed)
                 self._callbacks.joined()
+                for ask in self.swim.ask_other_seeds():
+                    self._execute(ask)
             case JoinRefused(refusal, seed):
                 who = f"the node at {seed}" if self.swim.joined else f"the node at {seed}, which --seeds names,"
                 self._handle_refusal(refusal.reason, f"{who} does not let this node join: {refusal.detail}")

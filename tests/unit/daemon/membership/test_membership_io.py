@@ -12,17 +12,17 @@ from unittest.mock import AsyncMock
 import pytest
 
 from adpsgd_node.core.membership import Identity, Member, MembershipConfig, MemberState, Packet, Phase, Swim
-from adpsgd_node.core.membership.packet import Ack, Ping
+from adpsgd_node.core.membership.packet import Ack, JoinResponse, Ping, Refusal, RefusalReason
 from adpsgd_node.daemon.membership.membership_io import MembershipCallbacks, MembershipIo, Returning
 from adpsgd_node.daemon.membership.resolve import SeedResolver
 from adpsgd_node.daemon.membership.routes import Routes
 from adpsgd_node.daemon.runtime.task import Tasks
-from adpsgd_node.errors import AdpsgdError, NameInUseError
+from adpsgd_node.errors import AdpsgdError, NameInUseError, RunMismatchError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method
 from adpsgd_node.settings.address import parse_seed
 from adpsgd_node.wire import limits
-from adpsgd_node.wire.membership import decode_deliver_response, decode_packet, encode_packet
+from adpsgd_node.wire.membership import decode_deliver_response, decode_packet, encode_join_response, encode_packet
 from support.memory_net.network import MemoryNetwork
 from support.virtual_clock import in_virtual_time
 
@@ -298,4 +298,20 @@ async def test_seeds_that_are_names_are_looked_up_until_one_leads_to_the_run() -
     await a.start()
     await b.start()
     await b.sees("a", "b")
+    await stop(a, b)
+
+
+@in_virtual_time
+async def test_a_node_that_another_new_one_admits_ends_at_once_if_a_seed_trains_with_another_protocol() -> None:
+    network, errors = MemoryNetwork(), list[AdpsgdError]()
+    old = Member(NodeId("old", 1), Address("old:1"), 0, MemberState.ALIVE, Phase.TRAINING)
+    answer = encode_join_response(JoinResponse(refusal=Refusal(RefusalReason.PROTOCOL, ""), source=old, protocol=1))
+    await network.transport(old.address).serve({Method.JOIN: AsyncMock(return_value=answer)}, {})
+    a, b = Station(network, "a"), Station(network, "b", "a:1", "old:1")
+    b.fatal = errors.append
+    await a.start()
+    await b.start()
+    await asyncio.sleep(QUICK.reconnect_interval_s / 4)  # virtual time, before the seeds are asked again in any case
+    assert b.io.swim.joined
+    assert [type(error) for error in errors] == [RunMismatchError]
     await stop(a, b)
