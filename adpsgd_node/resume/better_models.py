@@ -11,7 +11,6 @@ import contextlib
 import filecmp
 import math
 import os
-import shutil
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
@@ -47,6 +46,19 @@ class BetterModels:
         self._rises: dict[str, bool] = {}
         """Whether a higher value is better, for each score that was seen to change."""
         self._kept: dict[str, _Kept] = {}
+        self._held: dict[Path, Path] = {}
+        """Where the replay's version is of each model that was undone before its score could be read."""
+
+    def hold(self, paths: Iterable[str]) -> None:
+        """Keep the present version of these models until the next `note`."""
+        for path in map(Path, paths):
+            self._release([path])
+            with contextlib.suppress(OSError):  # on a full disk, the run's own files come first
+                self._held[path] = held = new_kept_folder(self._folder) / path.name
+                try:
+                    os.link(path, held)
+                except OSError:  # another file system, or one without links
+                    copy_durably(path, held)
 
     def note(self, changed: Collection[str], capture: Callable[[], list[Value]]) -> None:
         """Keep the models among the files that the replay has just changed, if they came with a better score.
@@ -65,6 +77,7 @@ class BetterModels:
             is_superseded = stored is not None and (stored == score or self._beats(name, stored, score))
             if models and score != before.get(name) and not is_superseded:
                 self._keep(name, score, models)
+        self._release(list(self._held))
 
     def drop_superseded(self, before: Iterable[Value], after: Iterable[Value]) -> None:
         """Remove the copies that are not needed any more, given the values of two snapshots in a row."""
@@ -102,7 +115,7 @@ class BetterModels:
             kept = _Kept(score, new_kept_folder(self._folder), models)
             for model, copy in zip(models, _copies_of(kept), strict=True):
                 copy.parent.mkdir(parents=True, exist_ok=True)
-                copy_durably(model, copy)
+                copy_durably(self._held.get(model, model), copy)
                 sync_folder(copy.parent)
         except OSError as error:
             self._problems.append(
@@ -114,9 +127,20 @@ class BetterModels:
 
     def _drop(self, name: str) -> None:
         if (kept := self._kept.pop(name, None)) is not None:
-            shutil.rmtree(kept.folder, ignore_errors=True)
-            with contextlib.suppress(OSError):  # it has other versions
-                kept.folder.parent.rmdir()
+            for copy in _copies_of(kept):
+                _remove(copy)
+
+    def _release(self, paths: Iterable[Path]) -> None:
+        for path in paths:
+            if (held := self._held.pop(path, None)) is not None:
+                _remove(held)
+
+
+def _remove(copy: Path) -> None:
+    """Remove a copy, and the folders that are then empty. Other kept versions may have joined it there."""
+    with contextlib.suppress(OSError):
+        copy.unlink(missing_ok=True)
+        os.removedirs(copy.parent)
 
 
 def _copies_of(kept: _Kept) -> list[Path]:

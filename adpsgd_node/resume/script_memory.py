@@ -185,7 +185,7 @@ class ScriptMemory:
             self._undo.callback(setattr, WATCHED, "files", None)
         files = files_at_join(folder, leads=self._host.leads)
         files.before_access, files.on_change = self._before_file_access, self._on_change
-        files.before_undo = self._keep_better_models
+        files.before_undo, files.before_early_undo = self._keep_better_models, self._hold_models
         atexit.register(self._at_exit)
         return files
 
@@ -425,11 +425,17 @@ class ScriptMemory:
 
     def _keep_better_models(self, recent: Collection[str]) -> None:
         """Keep the models among the replay's latest files if they have a better score than the stored one."""
-        is_replay = self.is_catching_up and self._files is not None and self._files.protects
+        files = self._files
+        is_replay = self.is_catching_up and files is not None and (files.protects or bool(files.shared))
         can_read = self._thread == (os.getpid(), threading.get_ident()) and self._sees_variables()
         if is_replay and can_read and self._host.leads and self._better is not None and self._variables is not None:
             with self._reading_script():
                 self._better.note(recent, self._variables.capture)
+
+    def _hold_models(self, paths: Collection[str]) -> None:
+        """Hold models that are undone at once, as the script may set their score only after it has saved them."""
+        if self._host.leads and self._better is not None and self._variables is not None:
+            self._better.hold(paths)
 
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
         # A script that has replayed an epoch after resuming no longer has the data of its own checkpoint.
@@ -735,7 +741,7 @@ class ScriptMemory:
             self._end_catching_up(files)
         if self._phase is Phase.TRAINING:
             files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
-            files.before_undo = lambda _: None
+            files.before_undo = files.before_early_undo = lambda _: None
             for line in self._better.take_notes() if self._better else ():
                 self._host.inform(line)
             self._undo.close()

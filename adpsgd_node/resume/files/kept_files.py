@@ -91,6 +91,8 @@ class KeptFiles:
         """Is called before the script opens or changes a file, while files are protected."""
         self.before_undo: Callable[[Collection[str]], None] = lambda _: None
         """Is called before changes are undone, with the files that `take_recent` would return."""
+        self.before_early_undo: Callable[[Collection[str]], None] = lambda _: None
+        """Is called instead with the models that are undone within the script's call, as another node uses them."""
         self.on_change: Callable[[Change], None] = lambda _: None
         self.fetch_missing: Callable[[str], bool] = lambda _: False
         """Is called if the script cannot read a file, as that is missing; returns whether the file has been made."""
@@ -182,8 +184,10 @@ class KeptFiles:
         """Note that a call has written a whole file. A running node may need its own version back at once."""
         with self._lock:
             self._read_own()
-        if self.shared:
-            self.put_models_back(self.shared.intersection(self.journal.paths))
+        if self.shared and (models := self._whole_models(self.shared.intersection(self.journal.paths))):
+            self.before_early_undo(models)
+            self.open_files.flush()
+            self.journal.undo(models)
 
     @contextlib.contextmanager
     def changing_folder(self, path: str) -> Iterator[None]:
@@ -362,8 +366,12 @@ class KeptFiles:
 
     def put_models_back(self, paths: Iterable[str]) -> None:
         """Put back the saved models among these files, so that not all of them take their room twice."""
+        self._undo(self._whole_models(paths))
+
+    def _whole_models(self, paths: Iterable[str]) -> set[str]:
+        """Return the models among these files that have replaced an earlier file, and are no longer open."""
         models = {path for path in paths if self.journal.paths.get(path) is PathKind.FILE and is_model(path)}
-        self._undo(models - self._results - {opened.path for opened in self.open_files.named()})
+        return models - self._results - {opened.path for opened in self.open_files.named()}
 
     def end_replay(self, *, keep: Iterable[str] = (), protect: Iterable[str] = ()) -> None:
         """Undo all changes. keep: created files that stay. protect: the only files that are protected from here on."""

@@ -449,6 +449,16 @@ def test_a_replay_that_beats_the_stored_best_leaves_a_copy(desk: Desk, form: str
     assert not desk.warnings
 
 
+@pytest.mark.parametrize(("lowest_at", "expected"), [(44, [0.6]), (30, [])], ids=["better", "worse"])
+def test_a_late_script_in_a_shared_folder_leaves_a_copy_of_a_better_model(desk: Desk, lowest_at: int, expected: list):
+    source = BEST_FORMS["in place"].format(loop=f"{EPOCHS}    loss = (5 + abs(progress() - {lowest_at})) / 10\n")
+    desk.start(source, stop=45)
+    earlier, first, desk.kept = files(), desk.kept, desk.new_folder() / "kept"
+    desk.start(source, before=45, other_script_folders=(str(first),))
+    assert [torch.load(path) for path in desk.kept.parent.glob("kept-files/*/*")] == expected
+    assert files() == earlier
+
+
 def test_a_replay_with_a_worse_model_leaves_no_copy(desk: Desk) -> None:
     desk.start(PLAIN, stop=45)
     desk.start(PLAIN, before=45)
