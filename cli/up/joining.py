@@ -144,7 +144,7 @@ def _of_held_run(config: NodeConfig, named: Given) -> Given:
                 break
     if record is None:
         return found
-    # The working directory may have been moved. And version 0.4.0 has not recorded which key is the run's.
+    # The working directory may have been moved. And a stored record may not say which key is the run's.
     keys = [Path(record.key_file), usual_key_file(config.folder, Path(record.key_file).name)]
     if not record.key_file and not Path(KEY_FILE).exists():
         keys = sorted(Path().glob("run-*.key"), key=os.path.getmtime, reverse=True)

@@ -22,18 +22,18 @@ class Reach:
 
 
 def reach(
-    topology: Topology, names: Sequence[str], own: str, outbound_only: Collection[str], relayed: Collection[str] = ()
+    topology: Topology, names: Sequence[str], own: str, outbound_only: Collection[str], *, relayed: bool = False
 ) -> Reach:
     """Return what `own` can reach in `topology` over the sorted `names`.
 
-    outbound_only: members that can call, but cannot be called. relayed: those of them that can call each other through
+    outbound_only: members that can call, but cannot be called. relayed: whether they can call each other through
     a relay. In `complete` they only do so if nobody else has the model: all have the same neighbors that can be called,
     and a relayed exchange takes twice the bandwidth of one with such a neighbor.
     """
     uncallable = set(outbound_only).intersection(names)
     if isinstance(topology, Complete) and len(uncallable) < len(names):
-        relayed = ()
-    if len(uncallable) < 2 or uncallable.issubset(relayed):  # all edges work
+        relayed = False
+    if len(uncallable) < 2 or relayed:  # all edges work
         return Reach(topology.neighbors(names, own), diameter_bound(topology, names, own), ())
 
     def passable(name: str) -> list[str]:
@@ -41,7 +41,7 @@ def reach(
         neighbors = topology.neighbors(names, name)
         if name not in uncallable:
             return list(neighbors)
-        return [other for other in neighbors if other not in uncallable or (name in relayed and other in relayed)]
+        return [other for other in neighbors if other not in uncallable]
 
     seen, frontier, hops = {own}, [own], 0
     while frontier and len(seen) < len(names):

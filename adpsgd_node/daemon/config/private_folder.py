@@ -37,7 +37,7 @@ def private_folder(output: Path) -> Path:
 def usual_key_file(output: Path, name: str = KEY_FILE) -> Path:
     """Return where the key file of this name is, or is to be written, unless the user has named a place.
 
-    A file that exists in the working folder comes first: users copy keys there, and earlier releases wrote them there.
+    A file that exists in the working folder comes first: users copy keys there, and a stored run may use one there.
     """
     if os.path.exists(name):
         return Path(name)

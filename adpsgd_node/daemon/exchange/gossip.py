@@ -104,8 +104,8 @@ class GossipDriver:
         """Names of the nodes that hold the model and have a place in the topology."""
         self._training: list[Member] = []
         """The members that make steps."""
-        self._relayed: frozenset[str] = frozenset()
-        """Outbound-only nodes that can call each other through a relay."""
+        self._relayed = False
+        """Whether outbound-only nodes can call each other through a relay."""
         self._split = NO_SPLIT
         """With bipartite pairing: which nodes start exchanges, and which only answer them."""
         self._weights: dict[str, float] | None = None
@@ -128,7 +128,7 @@ class GossipDriver:
         holders = [member for member in live if member.phase in HOLDING]
         names = self._topology.placed([member.name for member in holders])
         outbound_only = frozenset(member.name for member in holders if member.outbound_only)
-        relayed = callees(live)
+        relayed = bool(callees(live))
         before, self.members = self.members, {member.name: member for member in live}
         self._training = [member for member in holders if member.phase is Phase.TRAINING]
         if (names, outbound_only, relayed) != (self._names, self.outbound_only, self._relayed):
@@ -238,7 +238,7 @@ class GossipDriver:
 
     def _reach_of(self, name: str) -> Reach:
         """Return the topology around a node that holds the model."""
-        return reach(self._topology, self._names, name, self.outbound_only, self._relayed)
+        return reach(self._topology, self._names, name, self.outbound_only, relayed=self._relayed)
 
     def may_call(self, name: str) -> bool:
         """Return whether this node can call a neighbor: two outbound-only neighbors do so through a relay."""

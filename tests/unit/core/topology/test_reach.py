@@ -58,16 +58,11 @@ def test_relay_makes_all_edges_work(name: str) -> None:
     topology = topology_named(name)
     hidden = {"a", "b", "c"}
     for own in NAMES:
-        found = reach(topology, NAMES, own, hidden, relayed=hidden)
+        found = reach(topology, NAMES, own, hidden, relayed=True)
         assert (found.neighbors, found.cut_off) == (topology.neighbors(NAMES, own), ())
-
-
-def test_node_of_an_earlier_release_has_no_relayed_edges() -> None:
-    found = reach(topology_named("ring"), NAMES, "b", {"a", "b", "c"}, relayed={"a", "b"})
-    assert (found.neighbors, found.cut_off) == (("a",), ())
 
 
 def test_in_the_complete_topology_a_relay_is_only_used_if_nobody_else_has_the_model() -> None:
     topology = topology_named("complete")
-    assert reach(topology, NAMES, "a", {"a", "b"}, relayed={"a", "b"}).neighbors == ("c", "d", "e", "f")
-    assert reach(topology, ("a", "b"), "a", {"a", "b"}, relayed={"a", "b"}).neighbors == ("b",)
+    assert reach(topology, NAMES, "a", {"a", "b"}, relayed=True).neighbors == ("c", "d", "e", "f")
+    assert reach(topology, ("a", "b"), "a", {"a", "b"}, relayed=True).neighbors == ("b",)

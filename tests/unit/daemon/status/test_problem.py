@@ -59,7 +59,7 @@ def test_nodes_that_fell_silent_one_after_the_other_are_several() -> None:
     assert [problem.nodes for problem in found] == [("birch-1",), ("birch-2", "birch-3", "birch-4")]
 
 
-def test_member_of_an_earlier_version_is_shown_with_its_own_words_only() -> None:
+def test_a_problem_without_a_kind_is_shown_in_the_members_own_words() -> None:
     status = second_is(report=SelfReport(problem="stalled: no step for 340 s", stalled=True))
     assert problems(status) == (ProblemGroup(("amber-2",), "Stalled: no step for 340 s.", ""),)
 
