@@ -19,8 +19,8 @@ from support.released import TRAINER, released_program
 COMMIT = "cfa86fa6"
 TESTS = Path(__file__).parents[1]
 """The release's script imports a helper from here."""
-OF_EACH_START = ("boot", "command.txt", "node.log", ".address", ".lock")
-"""How the names of those files in the output folder begin that hold nothing of the training."""
+OF_EACH_START = ("boot", "command.txt", "node.log", "lock", ".lease-*", ".address")
+"""Files in the output folder that hold nothing of the training."""
 
 
 def path_of_release(nodes: Nodes) -> str:
@@ -53,8 +53,7 @@ async def stop(node: NodeProcess) -> None:
 
 def stored(folder: Path) -> dict[Path, bytes]:
     files = (path for path in folder.rglob("*") if path.is_file())
-    files = (path for path in folder.rglob("*") if path.is_file() and not path.name.startswith(OF_EACH_START))
-    return {path: path.read_bytes() for path in files}
+    return {path: path.read_bytes() for path in files if not any(map(path.match, OF_EACH_START))}
 
 
 async def is_refused(node: NodeProcess, folder: Path, before: dict[Path, bytes]) -> None:
