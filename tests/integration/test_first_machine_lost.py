@@ -38,6 +38,7 @@ async def token_of(node: NodeProcess) -> str:
 def type_printed(nodes: Nodes, ended: NodeProcess, option: str) -> NodeProcess:
     """Type the command with this option from a node's last error, in that node's working directory."""
     (line,) = [line for line in re.findall("`adpsgd-node (up .*?)`", ended.last_error()) if option in line]
+    line = line.replace("<arguments>", shlex.join(SCRIPT[1:]))
     command, variables = ["-m", "adpsgd_cli", *shlex.split(line)], {"XDG_RUNTIME_DIR": str(nodes.runtime)}
     process = nodes.fork_daemon(command, SCRIPT, ended.folder, variables)
     return NodeProcess(ended.name, ended.run, ended.folder, ended.runtime, process)
