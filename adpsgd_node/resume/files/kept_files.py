@@ -105,7 +105,7 @@ class KeptFiles:
         """Whether the run was trained before this script's first step, so that any file may stem from that training."""
         self._is_catching_up = True
         checkpoints = re.escape(os.path.realpath(folder.parent))
-        self._of_node = re.compile(rf"{checkpoints}/(\d+|{re.escape(folder.name)}|{KEPT_FOLDER})/")
+        self._of_node = re.compile(rf"{checkpoints}/(\d+|{re.escape(folder.name)}|{KEPT_FOLDER}|earlier|\.[^/]+)(/|$)")
         """Matches the node's own files. A script that removes their folder must not find new files in it."""
         self._repeats = self._skips = False
         self._results: set[str] = set()

@@ -81,7 +81,9 @@ def test_git_does_not_take_a_new_key(token: JoinToken | None) -> None:
     assert subprocess.check_output(["git", "add", "--dry-run", "."]) == b""
 
 
-@pytest.mark.parametrize(("token", "name"), [(None, "run.key"), (TOKEN, f"run-{KEY.fingerprint}.key")])
+@pytest.mark.parametrize(
+    ("token", "name"), [(None, "run.key"), (TOKEN, f"run-{KEY.fingerprint}.key")], ids=["own", "token"]
+)
 def test_a_key_in_the_working_folder_is_still_used(token: JoinToken | None, name: str) -> None:
     write_keys(Path(name), (KEY,), replace=False)
     assert config_of(token).network.key_file == Path(name)

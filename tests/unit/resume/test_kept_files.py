@@ -495,6 +495,15 @@ def test_a_model_that_another_script_has_just_removed_can_be_removed_again(start
         os.remove("own.pt")
 
 
+@pytest.mark.parametrize("name", [".lease-000001", ".trainer/state", "000001/model", "earlier/000001/model"])
+def test_a_script_can_clear_a_folder_that_holds_the_nodes_checkpoints(start, tmp_path, name) -> None:
+    (checkpoints := tmp_path / "runs/checkpoints").joinpath(name).parent.mkdir(parents=True)
+    written(1, name=checkpoints / name)
+    WATCHED.files = as_node(KeptFiles, checkpoints / SCRIPT_FOLDER)
+    shutil.rmtree(tmp_path / "runs")
+    assert not (tmp_path / "runs").exists()
+
+
 def test_the_open_that_ipython_has_taken_for_its_cells_is_replaced(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "IPython.core.interactiveshell", shell := SimpleNamespace(io_open=open))
     monkeypatch.setattr("adpsgd_node.resume.files.file_watch._patched", set())
