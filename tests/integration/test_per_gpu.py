@@ -42,11 +42,11 @@ runpy.run_module("adpsgd_cli", run_name="__main__")
 """
 
 
-def start_on(nodes: Nodes, gpus: str, port: int, **environment: str) -> NodeProcess:
+def start_on(nodes: Nodes, gpus: str, port: int, *more: str, **environment: str) -> NodeProcess:
     """Start a node for each of the GPUs that the driver is to show."""
     library = build_nvml(nodes.folder)
     variables = {"LD_LIBRARY_PATH": str(library.parent), "FAKE_GPUS": gpus, **environment}
-    options = ["--per-gpu", f"--listen=127.0.0.1:{port}", "--samples=100000000"]
+    options = ["--per-gpu", f"--listen=127.0.0.1:{port}", "--samples=100000000", *more]
     return nodes.start("host", *options, environment=variables, program=["-c", PROGRAM])
 
 
@@ -68,7 +68,13 @@ async def test_each_gpu_and_instance_has_a_node_and_one_signal_stops_them(nodes:
     assert await both.ended() == UNFINISHED_EXIT_CODE, both.text()
     assert both.text().count("this node has stopped cleanly") == 2
     assert "correct CUDA_VISIBLE_DEVICES (ignored: 7, 2)" in both.text()
-    assert sorted(path.name for path in (both.folder / "out").iterdir()) == ["host-gpu0", "host-gpu1"]
+    assert sorted(path.name for path in (both.folder / "out").glob("[!.]*")) == ["host-gpu0", "host-gpu1"]
+
+    # A machine with another name takes both folders, which its nodes inherit from the process that has chosen them.
+    renamed = start_on(nodes, "GPU-a GPU-b", port, "--name=", f"--output={both.folder / 'out'}")
+    for number in range(2):
+        await NodeProcess(f"host-gpu{number}", both.run, renamed.folder, both.runtime, renamed.process).training()
+    assert "takes the place of the stopped node host" in renamed.text()
 
 
 @pytest.mark.slow
