@@ -666,6 +666,7 @@ class ScriptMemory:
                 return False
             for path in paths:
                 files.adopt(path)
+                files.changed.pop(path, None)  # the replay's save is undone, so the file still goes with the score
             stamps = self._last.stamps | {path: source.stamps[path] for path in paths}
             self._last = replace(self._last, values=variables.capture(), best_files=source.best_files, stamps=stamps)
             self.has_score_of_other = True

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from adpsgd_node.resume import script_memory, variables
+from adpsgd_node.resume.snapshot import read_snapshot
 from support.counted_script import counted_scripts
 
 pytestmark = pytest.mark.extended
@@ -401,6 +402,7 @@ def test_a_late_script_in_a_shared_folder_takes_the_score_of_the_best_model(desk
     first, desk.kept = desk.kept, desk.new_folder() / "kept"
     assert desk.start(WORSE_THEN_BETTER, before=55, other_script_folders=(str(first),)) == [(0.5, 0.5)]
     assert (files(), desk.warnings) == ({"best.pt": 0.5}, [])
+    assert read_snapshot(desk.kept).best_files == {"best": [os.path.realpath("best.pt")]}
 
 
 def test_a_late_script_that_cannot_see_the_other_node_keeps_its_best_model_and_warns(desk: Desk) -> None:
