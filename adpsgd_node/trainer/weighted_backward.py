@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -83,17 +84,18 @@ def _separate_gradients(parameters: Sequence[Tensor]) -> None:
     Autograd keeps a view as a gradient without copying it, so `row[None] + column[None]` gives both parameters the same
     memory (pytorch/pytorch#34082). Such a gradient is dense, so its address and its size show where it lies.
     """
-    spans = [
-        (gradient.get_device(), gradient.data_ptr(), gradient.nbytes, index)
-        for index, parameter in enumerate(parameters)
+    dense = [
+        (parameter, gradient)
+        for parameter in parameters
         if type(gradient := parameter.grad) is Tensor and gradient.layout is torch.strided
     ]
-    taken_until = (-1, 0)
-    for device, start, size, index in sorted(spans):
-        if (device, start) < taken_until:
-            parameters[index].grad = cast("Tensor", parameters[index].grad).clone()
+    addresses = map(Tensor.data_ptr, [gradient for _, gradient in dense])
+    taken_until = 0
+    for start, (parameter, gradient) in sorted(zip(addresses, dense, strict=True), key=operator.itemgetter(0)):
+        if start < taken_until:
+            parameter.grad = gradient.clone()
         else:
-            taken_until = device, start + size
+            taken_until = start + gradient.nbytes
 
 
 def _multiply_gradients(parameters: Sequence[Tensor], factor: float) -> None:

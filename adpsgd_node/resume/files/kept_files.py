@@ -461,6 +461,10 @@ class KeptFiles:
         is_renamed = change is Change.MODIFY and not writes
         if change is Change.APPEND or is_renamed:
             return
+        is_first_change, is_routine = path not in self.own, series_of(path) in self.routine
+        may_have_rival = self.has_scores and not is_routine
+        if not (self._is_catching_up or is_first_change or may_have_rival):  # the usual case needs no look at the file
+            return
         # The script may have made its own name a hard link to an earlier file, which a write would change, too.
         changes_other_name = self._is_catching_up and change is not Change.UNLINK and os.lstat(path).st_nlink > 1
         if (self._is_own(path) and not changes_other_name) or not self._has_content(path):
@@ -470,7 +474,6 @@ class KeptFiles:
             if not is_temporary:
                 self.displaced.keep_in_catching_up(path, change)
             return
-        is_first_change, is_routine = path not in self.own, series_of(path) in self.routine
         if is_first_change and path in self.of_unknown_scores:
             self.displaced.keep_inherited(path, change, writes=writes, may_be_best=True)
         elif is_first_change and _time_of(path) <= self._began_ns:
@@ -479,7 +482,7 @@ class KeptFiles:
             if may_be_of_run and not is_superseded:
                 may_be_best = self.record.began_late and is_model(path)
                 self.displaced.keep_inherited(path, change, writes=writes, may_be_best=may_be_best)
-        elif self.has_scores and not is_routine and is_model(path, or_archive=True):
+        elif may_have_rival and is_model(path, or_archive=True):
             self.displaced.keep_rival(path, change)
 
     def _has_content(self, path: str) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import io
 import os
 import re
 import zipfile
@@ -28,6 +30,7 @@ def is_cut_off(path: str) -> bool:
     return head.startswith(_ZIP) and not zipfile.is_zipfile(path)
 
 
+@functools.lru_cache(maxsize=4096)  # each write of the script asks for it
 def series_of(path: str) -> str:
     """Return a text that is equal for names that differ only in their numbers, as the checkpoints of two epochs do."""
     return re.sub(r"\d+", "0", path)
@@ -37,6 +40,6 @@ def head_of(path: str, size: int = _HEAD_BYTES) -> bytes:
     """Return the first bytes of a regular file; nothing if it cannot be read."""
     with contextlib.suppress(OSError):
         if os.path.isfile(path):  # opening a named pipe would block
-            with open(path, "rb") as file:
+            with io.FileIO(path) as file:  # cheaper than `open`, which is patched
                 return file.read(size)
     return b""
