@@ -71,9 +71,8 @@ async def test_a_script_trains_towards_any_number_of_epochs(nodes: Nodes) -> Non
 
 async def test_a_script_that_joins_itself_is_left_alone(nodes: Nodes) -> None:
     patched = "assert not hasattr(DataLoader.__iter__, '__wrapped__')\n"
-    node = start(
-        nodes, SGD + JOIN.format("") + patched + "loader = node.loader(loader)\n" + LOOP, "--auto", "--epochs=4"
-    )
+    code = SGD + JOIN.format("") + patched + "loader = node.loader(loader)\n" + LOOP + "\nnode.finish()\n"
+    node = start(nodes, code, "--auto", "--epochs=4")
     assert await node.ended() == 0, node.text()
     assert "--auto:" not in node.text()
 

@@ -246,7 +246,7 @@ shutil.disk_usage = usage
 async def disk_nearly_full(scene: Scene) -> AsyncIterator[Told]:
     scene.options = [*ANYWHERE]
     scene.before = DISKS.format(free=100 << 20, shared=False)
-    yield Told("doctor", "disk: nearly full", "free 969 MB on the disk of")
+    yield Told("doctor", "disk: nearly full", "free 968.9 MB on the disk of")
     scene.before = DISKS.format(free=2 << 30, shared=False)
 
 

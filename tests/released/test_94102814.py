@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from types import ModuleType
 
 import pytest
@@ -24,7 +25,8 @@ def release(request: pytest.FixtureRequest) -> ModuleType:
     return request.param
 
 
-async def check_results(nodes: Nodes, release: ModuleType, node: NodeProcess) -> None:
+async def check_results(nodes: Nodes, release: ModuleType, node: NodeProcess, kept: Sequence[bytes] = ()) -> None:
+    """kept: the content of the files that the node is to keep in `kept-files`."""
     assert await end_of(node) == 0, node.text()
     results = nodes.folder / "results"
     expected = {file.name: file.read_bytes() for file in (release.STORED / AT_STOP).iterdir()}
@@ -34,7 +36,9 @@ async def check_results(nodes: Nodes, release: ModuleType, node: NodeProcess) ->
     assert [int(row[0]) for row in rows] == list(range(8))
     assert json.loads((results / "history.json").read_text()) == [float(row[1]) for row in rows]
     assert "the experiment has changed" not in node.text()
-    assert not list(nodes.folder.rglob("kept-files/*")), "a file of the release's replay was not recognized"
+    copies = [path.read_bytes() for path in nodes.folder.rglob("kept-files/**/*") if path.is_file()]
+    assert copies == list(kept), "a file of the release's replay was not recognized"
+    assert "cannot tell who has written" not in node.text()
 
 
 async def test_the_epochs_that_the_release_has_recorded_do_not_run_again(nodes: Nodes, release: ModuleType) -> None:
@@ -45,8 +49,10 @@ async def test_the_epochs_that_the_release_has_recorded_do_not_run_again(nodes: 
 
 async def test_the_files_that_the_release_has_set_aside_come_back(nodes: Nodes, release: ModuleType) -> None:
     release.unpack("killed", nodes.folder)
-    assert (nodes.folder / "results/best.pt").read_bytes() != (release.STORED / AT_STOP / "best.pt").read_bytes()
-    await check_results(nodes, release, release.start_script(nodes, "saving.py"))
+    replayed = (nodes.folder / "results/best.pt").read_bytes()
+    assert replayed != (release.STORED / AT_STOP / "best.pt").read_bytes()
+    # The kill has taken the score of the replay's best model with it, so that model may be the better one.
+    await check_results(nodes, release, release.start_script(nodes, "saving.py"), kept=[replayed])
 
 
 async def test_a_save_that_the_release_has_recorded_wins_over_its_older_checkpoint(

@@ -54,7 +54,7 @@ CITED = {
     "A restart keeps the script's files, its history and its best model": [
         "test_guarantees.py::test_a_stop_and_a_kill_leave_the_scripts_files_and_its_best",
     ],
-    "A damaged model or optimizer state in a checkpoint is never used": [
+    "A damaged model or optimizer state is never used": [
         "test_checkpoint.py::test_a_damaged_newest_checkpoint_is_named_and_the_one_before_it_begins",
     ],
     "A node that was away for long copies the run's model": [

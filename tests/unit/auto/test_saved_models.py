@@ -194,7 +194,9 @@ def test_a_script_that_goes_back_to_an_agreed_model_has_no_model_of_its_own(scri
 
 @pytest.mark.parametrize(("other", "said"), [("", "on which the nodes have agreed"), ("b", "differs from that on b")])
 def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script, other: str, said: str) -> None:
-    script.saved.missed = SimpleNamespace(gaps=[], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple)
+    script.saved.missed = SimpleNamespace(
+        may_lack_best=False, script_keeps_best=lambda has_saved: has_saved, best_paths=tuple
+    )
     script.agree_on_epoch(5)
     WAYS["state"](script.model)
     script.train()
@@ -206,7 +208,9 @@ def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script,
 
 @pytest.mark.parametrize("name", ["best.pt", "best.tmp"])
 def test_a_file_that_a_later_stage_has_overwritten_is_not_called_agreed(script: Script, name: str) -> None:
-    script.saved.missed = SimpleNamespace(gaps=[], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple)
+    script.saved.missed = SimpleNamespace(
+        may_lack_best=False, script_keeps_best=lambda has_saved: has_saved, best_paths=tuple
+    )
     script.agree_on_epoch(5)
     torch.save(script.model.state_dict(), "best.pt")
     script.agree()
@@ -226,7 +230,11 @@ def test_missed_epochs_do_no_harm_if_a_node_that_has_had_them_keeps_the_same_bes
     script: Script, had: int, other: str, is_final: bool, warns: bool
 ) -> None:
     script.saved.missed = SimpleNamespace(
-        gaps=[range(2)], script_keeps_best=lambda has_saved: has_saved, best_paths=tuple, warning=lambda *_: "missed"
+        gaps=[range(2)],
+        may_lack_best=True,
+        script_keeps_best=lambda has_saved: has_saved,
+        best_paths=tuple,
+        warning=lambda *_: "missed",
     )
     script.node.name, script.node._agreed = "a", SimpleNamespace(had=(), had_by_members=[EpochSpan(had, 9, "b")])
     script.agree_on_epoch(5)

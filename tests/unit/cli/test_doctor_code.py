@@ -142,7 +142,7 @@ def test_the_upload_is_measured_where_it_arrives(bytes_per_s: float) -> None:
 @pytest.mark.parametrize(
     ("transport", "every", "said"),
     [
-        (slow_link(1e6), "every 50 s", "this machine uploads 1 MB/s"),
+        (slow_link(1.005e6), "every 50 s", "this machine uploads 1.0 MB/s"),
         (Mock(open=AsyncMock(side_effect=StreamBrokenError("no"))), "every 5 s", "may send more slowly"),
     ],
 )

@@ -86,7 +86,7 @@ async def test_a_node_stops_with_two_commands_that_need_no_token(start: Start) -
     node = await start(outbound_only=True)
     with pytest.raises(JoinError, match="lacks the 50 samples") as raised:
         await node.other_start.objection(PEER.address, True)
-    shared = f"--name=b --run={RUN} --auto train.py --lr=1"
+    shared = f"--name=b --run={RUN} --auto train.py <arguments>"
     own, given_up = (sorted(command.split()) for command in str(raised.value).split("`")[1::2])
     assert own == sorted(f"adpsgd-node up --invite --seeds= --key-file=old.key --no-outbound-only {shared}".split())
     assert given_up == sorted(
