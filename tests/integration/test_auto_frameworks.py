@@ -71,10 +71,10 @@ def start(nodes: Nodes, code: str, *options: str) -> NodeProcess:
     return nodes.start("a", "--auto", "--max-restarts=0", *options, script=[str(script)], fresh=True)
 
 
-async def ended(node: NodeProcess) -> str:
+async def ended(node: NodeProcess, code: int = 0) -> str:
     """Wait until a node has ended without an error; return its output."""
     await node.until(lambda: node.process.poll() is not None, "its end", LIMIT_S)
-    assert node.process.returncode == 0, node.text()
+    assert node.process.returncode == code, node.text()
     assert "Traceback" not in node.text(), node.text()
     return node.text()
 
@@ -135,7 +135,7 @@ if __name__ == "__main__":
     node = start(nodes, LIGHTNING + code)
     await node.until(lambda: "validating" in node.text(), "a validation", LIMIT_S)
     node.process.send_signal(signal.SIGTERM)
-    text = await ended(node)
+    text = await ended(node, 75)
     assert re.findall(r"left with (\w+)", text) == ["0", "0"], text
     assert not (node.folder / "own.pt").exists()
 
