@@ -153,8 +153,9 @@ class RunStore:
         """Compare the newest checkpoint's copy of the run's record with the one in the output folder.
 
         The folder's record is written with a delay, so a kill may leave it without a cut of the learning rate that the
-        checkpoint has. Checkpoints from before the run's last reset are moved aside: the reset may not have known of
-        their folder.
+        checkpoint has. It may also have the time at which this node began, although the node has gone on with a run
+        that began a moment earlier. Checkpoints from before the run's last reset are moved aside: the reset may not
+        have known of their folder.
         """
         restorer = self._context.checkpointing.restorer
         if (newest := restorer.newest(None)) is None:
@@ -168,7 +169,7 @@ class RunStore:
         if generation < self._generation:
             await self._move_aside(results=False)
         elif record is not None and generation == self._generation:
-            self._run.note(replace(self._run.state, plateau=record.state.plateau))
+            self._run.note(replace(self._run.state, plateau=record.state.plateau, begun_ms=record.state.begun_ms))
 
     async def _check_models(self) -> None:
         """Set damaged model files aside, and warn if a file of the final model is missing or is of another model."""

@@ -282,6 +282,17 @@ async def test_a_cut_of_the_rate_that_only_the_checkpoint_has_is_kept(keep, monk
     assert (run.state.plateau, run.state.target) == (cut, HAS_ONE.target)
 
 
+async def test_a_node_that_has_gone_on_with_an_earlier_start_still_belongs_to_it_after_a_kill(keep, monkeypatch):
+    await keep(Run(replace(HAS_ONE, begun_ms=636))).save()
+    record = RunRecord(run_id=RUN, state=replace(HAS_ONE, begun_ms=609))
+    manifest = SimpleNamespace(reason="interval", run_progress=RunProgress(300, 3))
+    newest = SimpleNamespace(manifest=manifest, decode_extra=lambda *_: record)
+    keeper = keep(run := Run())
+    monkeypatch.setattr(keeper._context.checkpointing.restorer, "newest", lambda _: newest)
+    await keeper.open()
+    assert run.state.begun_ms == 609
+
+
 @pytest.mark.parametrize(
     ("known", "trained", "origin", "buffers"),
     [
