@@ -7,7 +7,7 @@ proofs, because containers do not see each other's processes, and some file syst
 - The kernel has dropped the holder's flock(2) on the file `.lock`. This counts only on the same mounted file system,
   as two mounts of one bucket do not see each other's locks.
 
-A lock that is held keeps nobody out: on NFSv3, a machine that has vanished keeps its locks for ever.
+A lock that is held keeps nobody out: on NFSv3, a machine that has vanished never frees its locks.
 """
 
 from __future__ import annotations

@@ -655,7 +655,8 @@ class ScriptMemory:
         source = next((snapshot for snapshot in snapshots if other_scripts.describes_files(snapshot, written)), None)
         # Ranks would read that snapshot at different moments, and an edit may have changed what a score means.
         is_edited = bool(self._stored.writer) and self._is_edited
-        if source is None or variables is None or self._host.has_ranks or is_edited:
+        may_take = not (self._host.has_ranks or is_edited)
+        if source is None or variables is None or not may_take:
             return False
         paths = best_files.paths_of(source)
         values = [value for value in source.values if value.is_of_best]

@@ -206,7 +206,8 @@ class FileWatch:
         try:
             yield
         except FileNotFoundError:
-            if not (path and self.files and self.files.is_taken_by_rival(path)) or os.path.lexists(path):
+            is_taken = path and self.files and self.files.is_taken_by_rival(path)
+            if not is_taken or os.path.lexists(path or ""):  # a renaming may also lack its target's folder
                 raise
         else:
             if path and self.files:
