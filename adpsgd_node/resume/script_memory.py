@@ -382,6 +382,7 @@ class ScriptMemory:
             files.put_back()
         else:
             files.put_models_back(recent)
+        files.allows_removal = self._phase is not Phase.REPEATING and 0 <= self._last.epoch < point.epoch
         files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
         self._report_problems()
 

@@ -98,6 +98,8 @@ class KeptFiles:
         """Is called if the script cannot read a file, as that is missing; returns whether the file has been made."""
         self.lacks_entry: Callable[[str], bool] | None = None
         """Returns whether a log lacks the epoch that the script skips, so that the next `put_back` leaves it alone."""
+        self.allows_removal = False
+        """Whether the script is past its own epochs, and may rotate a file of its own away that is still protected."""
         self.earlier_folders = _folders_of(self.earlier)
         """The folders in which the training has written a file in earlier starts, and those above them."""
         self._is_restart = bool(self.earlier) or not self.record.is_complete
@@ -144,7 +146,9 @@ class KeptFiles:
             is_new = path not in self.journal.paths and has_no_result
             # A temporary file of native code must not come back once the script has renamed or removed it.
             is_consumed = not (writes or is_draft or self.knows_origin(path))
-            is_undone = not (is_useless or is_consumed) and self._is_undone(path, change)
+            is_removed = change is Change.UNLINK and not (writes or path in self.journal.paths)
+            is_rotated = is_removed and self.allows_removal and path not in self.shared
+            is_undone = not (is_useless or is_consumed or is_rotated) and self._is_undone(path, change)
             if is_new and writes and self.has_joined:
                 self.created.add(path)
             if is_new and is_undone and change is not Change.APPEND:
