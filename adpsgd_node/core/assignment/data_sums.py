@@ -39,12 +39,14 @@ class DataSums:
 NO_SUMS = DataSums()
 
 
-def differ(ours: DataSums, theirs: DataSums) -> bool:
+def differ(ours: DataSums, theirs: DataSums, *, exact_only: bool = False) -> bool:
     """Return whether the sums show that two nodes have different data; False if they cannot be compared.
 
     One difference in a sum without a tolerance, as of a label or a text, is enough. Sums with a tolerance must differ
     in two samples, because a rare augmentation with its own random generator may have changed one sample without being
     recognized as random.
+
+    exact_only: leave out the sums that have a tolerance.
     """
     if len(ours.values) != len(theirs.values):  # with a further field, the same positions mean other fields
         return False
@@ -60,4 +62,4 @@ def differ(ours: DataSums, theirs: DataSums) -> bool:
             if not tolerance:
                 return True
             differing.add(sample)
-    return len(differing) > 1
+    return len(differing) > 1 and not exact_only

@@ -67,7 +67,9 @@ class RunData:
         self.of_run = NO_SUMS if self._is_allowed else of_run
 
     def _check(self, of_run: DataSums, what: str, fix: str) -> None:
-        if self._is_allowed or of_run.varies or not differ(self._own, of_run):
+        # A script may change its transforms in any epoch, and be stopped before the node has read the data again.
+        is_other_epoch = self._own.resumed or of_run.resumed
+        if self._is_allowed or of_run.varies or not differ(self._own, of_run, exact_only=is_other_epoch):
             return
         how = "at the same index, it has another sample or another label"
         if self._own.size != of_run.size:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 
 from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
@@ -61,3 +63,13 @@ def test_data_that_varies_between_epochs_refuses_no_node() -> None:
     second.meet("a", first.of_run)
     second.took_model_of_peer()
     assert second.of_run.varies
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+def test_a_script_that_resumes_in_a_later_epoch_may_have_other_inputs_but_not_other_labels(resumed: bool) -> None:
+    of_run = DataSums(values=(1.0, 0.01, 2.0, 0.01), size=10)
+    scaled = node(DataSums(values=(0.9, 0.01, 1.8, 0.01), size=10, resumed=resumed))
+    with contextlib.nullcontext() if resumed else pytest.raises(DataMismatchError):
+        scaled.meet("a", of_run)
+    with pytest.raises(DataMismatchError):
+        node(DataSums(values=DOG.values, size=10, resumed=resumed)).meet("a", CAT)
