@@ -29,8 +29,8 @@ from types import CodeType, ModuleType
 
 from adpsgd_node.auto import batch_reader, children
 from adpsgd_node.auto.after_import import AfterImport
-from adpsgd_node.auto.counters import rewriting
 from adpsgd_node.auto.libraries import LIBRARIES, patch_library
+from adpsgd_node.auto.loops import rewriting
 from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError

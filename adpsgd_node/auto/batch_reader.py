@@ -322,7 +322,7 @@ class ReadingLoop:
     def __exit__(self, kind: object, error: BaseException | None, traceback: TracebackType | None) -> bool:
         if not has_run_dry(error) or READERS.steps == self._steps:
             return False
-        from adpsgd_node.auto.counters.stack import Stack
+        from adpsgd_node.auto.loops.stack import Stack
 
         if len(Stack().loops) <= 1:  # else a loop over epochs may make a new reader
             READERS.end_run()

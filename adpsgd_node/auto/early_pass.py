@@ -12,8 +12,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.auto.counters.epochs import Reading, place_of_reading
 from adpsgd_node.auto.loaders import Iterate
+from adpsgd_node.auto.loops.stack import Reading, place_of_reading
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.source.frames import frames, running_frames
 from adpsgd_node.source.loops import loops_around_pass
@@ -22,7 +22,7 @@ from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_o
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
-from adpsgd_node.trainer.loader import Batches, index_sampler, indexed_by
+from adpsgd_node.trainer.loader import index_sampler, indexed_by
 from adpsgd_node.trainer.ranks.rank import this_rank
 
 
@@ -46,7 +46,7 @@ class EarlyPass(PassIterator):
         self.around = loops_around_pass()
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""
-        self.rest: Batches | None = None
+        self.rest: PassIterator | None = None
         """Yields the further batches once this pass has turned out to be a training pass; None before."""
         self._run = run
         self._handed_out = handed_out
@@ -69,6 +69,12 @@ class EarlyPass(PassIterator):
         self.handed += 1
         self._handed_out(self)
         return batch
+
+    @property
+    def batches(self) -> Iterator[Any]:
+        """The iterator that has yielded the batches so far."""
+        assert self._batches is not None, "the pass has begun"
+        return self._batches
 
     def load_ahead(self) -> Loading | None:
         return None if self.rest is None else self.rest.load_ahead()

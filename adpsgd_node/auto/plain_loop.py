@@ -41,17 +41,16 @@ from adpsgd_node.auto.choice import (
     parameters_of,
     stepping,
 )
-from adpsgd_node.auto.counters import hooks
-from adpsgd_node.auto.counters.epochs import Reading
-from adpsgd_node.auto.counters.following import CounterDriver
 from adpsgd_node.auto.early_pass import EarlyPass
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.loops import hooks
+from adpsgd_node.auto.loops.driver import PlainDriver
+from adpsgd_node.auto.loops.stack import Reading
 from adpsgd_node.auto.lost_features import LOST
-from adpsgd_node.auto.means import hooks as mean_hooks
-from adpsgd_node.auto.means.share import Shares
-from adpsgd_node.auto.micro_batches.window import STEP
 from adpsgd_node.auto.missed_epochs import MissedEpochs
+from adpsgd_node.auto.pace.batch_cadence import BatchCadence
+from adpsgd_node.auto.pace.paced_batches import PacedBatches, SideBatches
 from adpsgd_node.auto.saved_models import SAVED
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.auto.summary import Subject, Summary, subject_of
@@ -59,11 +58,9 @@ from adpsgd_node.auto.summed_loss import SummedLoss
 from adpsgd_node.auto.training_pass import enclosing_pass, zipped_with
 from adpsgd_node.auto.trainings import Trainings
 from adpsgd_node.auto.without_loader import FirstStep, check_shareable
-from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.settings.auto_options import NO_COUNTER
 from adpsgd_node.source import syntax
 from adpsgd_node.source.outer_loops import Calls, Repetition, present_calls, repetition_of_call, set_aside
 from adpsgd_node.system.patches import Patch
@@ -71,6 +68,10 @@ from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.data.rest_order import RestOrder
+from adpsgd_node.trainer.dry import patches as dry_patches
+from adpsgd_node.trainer.dry.batch_copies import BatchCopies
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.dry.patches import disable_dynamo
 from adpsgd_node.trainer.hook import except_for, not_compiled, plain_optimizers
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loader import AssignedLoader, Batches, index_sampler, indexed_by, plain_loader
@@ -85,14 +86,10 @@ from adpsgd_node.trainer.node import (
     noticed_pause,
     when_agreed,
 )
-from adpsgd_node.trainer.rate.foreign import CALLING
 from adpsgd_node.trainer.rate.reference import stream_batch
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, mark_unchanged
-from adpsgd_node.trainer.reporting.warning import log_decision, warn
-from adpsgd_node.trainer.weighted_backward import backward_with
+from adpsgd_node.trainer.reporting.warning import log_decision
 
-_disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
-"""The public function does the same, but imports the compiler at once, which takes seconds."""
 _ASSIGNED = "_adpsgd_assigned"
 """Name of the attribute in which a training loader keeps its `AssignedLoader`."""
 
@@ -126,6 +123,9 @@ class ScriptWatch:
         """Watches for training outside the run, once a plain loop or a Trainer has joined."""
         self._loop: Loop | None = None
         """The loop of a plain script or of a Trainer, once it has joined."""
+        self._driver: PlainDriver | None = None
+        """The driver of a plain loop, once it has joined."""
+        self._copies: weakref.WeakKeyDictionary[DataLoader[Any], BatchCopies] = weakref.WeakKeyDictionary()
         self._trainings = Trainings()
         self._origins: list[Calls] = []
         """The calls that have created the run's optimizers, or started its Trainer."""
@@ -139,6 +139,7 @@ class ScriptWatch:
         run: the run's name, from which the order of the data follows.
         """
         self._run = run
+        dry_patches.install()
         create, backward = Optimizer.__init__, torch.autograd.backward
 
         @Patch.OPTIMIZERS.over(Optimizer, "__init__")
@@ -146,32 +147,28 @@ class ScriptWatch:
             create(optimizer, *given, **named)
             note_created(optimizer)
             note_training()
+            if self._driver is not None and ITERATIONS.is_on and has_model(optimizer):
+                ITERATIONS.other_model_trains()
             if not self._left_to_framework and not children.is_fork() and has_model(optimizer):
                 self._training_begins(creation_of(optimizer))
             if self._node is not None and self._second is not None and not children.is_fork():
                 self._second.note_created(optimizer, lambda: self._finish(FinishReason.NEW_OPTIMIZER))
 
         @Patch.BACKWARD.over(torch.autograd, "backward")
-        @_disable_dynamo
+        @disable_dynamo
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
-                if STEP.weight == 1:
-                    backward(tensors, *given, **named)
-                else:
-                    backward_with(STEP.weight, live_optimizers(), backward, tensors, *given, **named)
+                backward(tensors, *given, **named)
             finally:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
             # A backward pass on the meta device only counts operations, as litgpt's does before it trains.
             if not self._open_backwards and (self._node is not None or not _is_on_meta(tensors)):
-                STEP.backwards += 1
                 if self._node is None:
                     self._after_backward(tensors)
                 if self._node is not None:
-                    self._loss.backward(tensors, given[0] if given else named.get("grad_tensors"), STEP.weight)
-                    if self._summed.steps_left:
-                        self._summed.backward(tensors)
+                    self._note_loss(tensors, given[0] if given else named.get("grad_tensors"))
                 elif not self._waits and torch.autograd.backward is went_backward:
                     # The script has joined in another way, or this is a fork: the patch has no further use.
                     Patch.BACKWARD.put(torch.autograd, "backward", backward)
@@ -179,10 +176,15 @@ class ScriptWatch:
         self._loss.install(_lazily_not_compiled)
         self._summed.install()
         patch_loaders(self.begin_pass)
-        hooks.schedulers = CALLING
         hooks.is_compiling = torch.compiler.is_compiling
         hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
         register_optimizer_step_pre_hook(except_for(self._of_run, _lazily_not_compiled(self._before_step)))
+
+    def _note_loss(self, tensors: Any, gradients: Any) -> None:
+        if weight := ITERATIONS.backward_weight:
+            self._loss.backward(tensors, gradients, weight)
+            if self._summed.steps_left:
+                self._summed.backward(tensors)
 
     def end(self, *, succeeded: bool) -> bool:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
@@ -204,8 +206,6 @@ class ScriptWatch:
 
         callbacks: the Trainer's list of callbacks, which may be changed in place.
         """
-        if self._waits and (named := [one for one in auto_options().counter if one != NO_COUNTER]):
-            warn(f"--counter {named[0]} has no effect, as a Trainer follows the run by itself: leave the option out")
         self._training_begins(calls := present_calls())
         self._left_to_framework = True
         children.stop_watching()
@@ -282,8 +282,10 @@ class ScriptWatch:
             return EarlyPass(loader, to_train or iterate, self._run, self.handed_out)
         if self._node is None or self._second is None or children.is_fork():
             return iterate(loader)
-        if self._second.replaced or loader in self._side_loaders:
+        if self._second.replaced:
             return _own_pass(loader, iterate)
+        if loader in self._side_loaders:
+            return SideBatches(loader, _own_pass(loader, iterate), self._cadence)
         if torch.is_grad_enabled() and self._second.begins_own_pass(finished=self._finished):
             return _own_pass(loader, iterate)
         if not torch.is_grad_enabled():
@@ -293,7 +295,7 @@ class ScriptWatch:
             if torch.is_grad_enabled():
                 loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
-        batches = Batches(self._assigned(loader, to_train or iterate))
+        batches = self._paced(loader, to_train or iterate)
         if self._second.has_successor:
             return PassIterator(loader, _until_replaced(batches, self._second, loader, iterate))
         return batches
@@ -314,6 +316,18 @@ class ScriptWatch:
             vars(loader)[_ASSIGNED] = AssignedLoader(loader, loop_of(self._node), iterate)
         return vars(loader)[_ASSIGNED]  # type: ignore[no-any-return]
 
+    def _paced(self, loader: DataLoader[Any], iterate: Iterate) -> PacedBatches:
+        """Return the iterator for a pass over the training data."""
+        assert self._driver is not None, "a plain loop has joined"
+        copies = self._copies.setdefault(loader, BatchCopies())
+        return PacedBatches(self._assigned(loader, iterate), self._cadence, self._driver.planner, copies)
+
+    @property
+    def _cadence(self) -> BatchCadence:
+        assert self._driver is not None, "a plain loop has joined"
+        assert isinstance(self._driver.cadence, BatchCadence), "it has a loader"
+        return self._driver.cadence
+
     def _after_backward(self, losses: Any) -> None:
         """Join if this was the first backward pass on a loader's batch, and an optimizer exists."""
         if self._waits and self._latest is not None and live_optimizers():
@@ -321,8 +335,7 @@ class ScriptWatch:
                 self._join()
         elif self._waits:
             self._foreign_updates.after_backward(losses)
-            if NO_COUNTER not in auto_options().counter:
-                self._first_step.watch(live_optimizers())
+            self._first_step.watch(live_optimizers())
 
     def _join_without_loader(self, optimizer: Optimizer) -> None:
         """Join just before the first optimizer step of a script that has taken no batch from a loader."""
@@ -332,7 +345,7 @@ class ScriptWatch:
             loop = self._join_run(stepping(live_optimizers()), None)
             loop.count_by_steps()
             self._trainings.joined(loop, self._origins, self._repetition)
-            self._follow_counters(loop, [])
+            self._drive([])
 
     def _join_run(
         self, optimizers: list[Optimizer], loader: DataLoader[Any] | None, around_pass: Sequence[syntax.Loop] = ()
@@ -352,15 +365,16 @@ class ScriptWatch:
         self._summed.watch(optimizers[0])
         self._of_run += optimizers
         register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
-        loop_of(self._node).listener = self
+        loop = loop_of(self._node)
+        loop.listener = self
+        self._driver = loop.drive_by(PlainDriver(loop, has_loader=loader is not None))
         before_load(self._node, lambda: self._report(self._loss.read()))
         READERS.joined(self._node, lambda: self._finish(FinishReason.NO_BATCHES), has_loader=loader is not None)
-        return loop_of(self._node)
+        return loop
 
-    def _follow_counters(self, loop: Loop, reading: Reading) -> None:
-        """Let the script's counters follow the run, unless the user or the run's state says otherwise."""
-        if loop.follows_counters and NO_COUNTER not in auto_options().counter:
-            loop.drive_by(CounterDriver(loop, reading, self._mark_busy, len(self._of_run)))
+    def _drive(self, reading: Reading) -> None:
+        assert self._driver is not None, "a plain loop has joined"
+        self._driver.begin(reading)
 
     def _join(self) -> None:
         """Join the run after the first backward pass, and let the open pass go on with assigned batches."""
@@ -384,7 +398,6 @@ class ScriptWatch:
         around_pass = zipped[0].around if zipped else []
         loop = self._join_run(optimizers, loader, around_pass)
         loop.place.around_pass = around_pass
-        mean_hooks.shares = Shares(loop, loader)
         self._data = loader.dataset
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         # A `Subset` of an epoch's remaining rows may be as long as a loader for noise by chance.
@@ -394,17 +407,21 @@ class ScriptWatch:
         if may_be_chance and self._keep_epoch_size(self._assigned(loader, iterate)):
             zipped = zipped[:1]
         self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
-        rest = Batches(self._assigned(loader, iterate))
-        rest.adopt(handed, holds_none=enclosing is not None and enclosing.is_read_directly and len(zipped) == 1)
+        rest = self._paced(loader, iterate)
+        holds_none = enclosing is not None and enclosing.is_read_directly and len(zipped) == 1
+        rest.adopt(handed, holds_none=holds_none)
+        for early in (early for early in within_step if early.loader in self._side_loaders):
+            early.rest = SideBatches(early.loader, early.batches, self._cadence)
         for early in zipped:
             if early.loader is loader and (len(zipped) > 1 or early is passes[0]):
                 early.rest = rest
             elif early.loader is not loader:
-                early.rest = Batches(self._assigned(early.loader, early.iterate))
-                early.rest.go_along(rest, early.handed)
+                early.rest = partner = self._paced(early.loader, early.iterate)
+                partner.go_along(rest, early.handed)
         loop.passes.backward()
+        self._cadence.joined(rest.script_pass(handed), holds_none=holds_none)
         self._trainings.joined(loop, self._origins, self._repetition)
-        self._follow_counters(loop, zipped[0].reading if zipped else [])
+        self._drive(zipped[0].reading if zipped else [])
         if loop.passes.current is not None:
             loop.driver.before_first_batch(loop.passes.current, at_join=True)
 
@@ -448,7 +465,7 @@ class ScriptWatch:
             self._end_busy()
         if self._trainings.has_later and not steps.no_op:
             self._trainings.went_on()
-        if self._summed.steps_left:
+        if self._summed.steps_left and not steps.is_dry:
             self._summed.step()
         if (loss := self._loss.step(counts=not steps.no_op)) is not None:
             self._report(loss)
@@ -464,6 +481,8 @@ class ScriptWatch:
             return
         if self._second.is_outside(optimizer):
             self._mark_busy("training a second model")
+            if ITERATIONS.is_on:
+                ITERATIONS.other_model_trains()
             SAVED.is_closed |= self._finished and has_model(optimizer)
             return
         self._second.stepped(optimizer)
@@ -541,7 +560,7 @@ def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
     # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
     # attribute of its function, which a bound method would not accept.
-    return _disable_dynamo(lambda *given, **named: hook(*given, **named))
+    return disable_dynamo(lambda *given, **named: hook(*given, **named))
 
 
 WATCH = ScriptWatch()

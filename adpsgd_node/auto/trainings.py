@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from adpsgd_node.auto import children
-from adpsgd_node.auto.counters.site import SCRIPT
+from adpsgd_node.auto.loops.script_state import SCRIPT
 from adpsgd_node.config import script_folder
 from adpsgd_node.resume.files.file_watch import WATCHED
 from adpsgd_node.resume.training_record import (

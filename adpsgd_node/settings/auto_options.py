@@ -24,6 +24,7 @@ class AutoOptions:
     batches: tuple[str, ...] = ()
     thaw: bool = False
     replay_epochs: bool = False
+    compute_calls: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))
@@ -33,8 +34,8 @@ class AutoOptions:
         """Read the result of `encode`; an empty text gives the defaults."""
         fields = json.loads(text or "{}")
         counter, batches = (tuple(fields.get(name, ())) for name in ("counter", "batches"))
-        thaw, replay_epochs = (fields.get(name, False) for name in ("thaw", "replay_epochs"))
-        return cls(counter=counter, batches=batches, thaw=thaw, replay_epochs=replay_epochs)
+        switches = {name: fields.get(name, False) for name in ("thaw", "replay_epochs", "compute_calls")}
+        return cls(counter=counter, batches=batches, **switches)
 
 
 def is_variable(text: str) -> bool:

@@ -6,15 +6,17 @@ import ast
 import inspect
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from adpsgd_node.core.loop.counter import first_value
 from adpsgd_node.core.loop.epoch_count import EpochCount
 from adpsgd_node.source.formula import formula_of
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.scope import Exit, end_condition
 from adpsgd_node.source.syntax import Loop, called_name, incremented, is_at_header, variables, walk
+
+FAR = 1 << 48
+"""More values than any loop has."""
 
 _EPOCH = re.compile(r"(?i)(?!.*per_?epoch).*(epoch(?!s).*|\be|\bep)")
 """The name of a variable that counts epochs."""
@@ -49,6 +51,37 @@ def end_value(running: Running, way_out: Exit, variable: str, increment: int) ->
         return None
     formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
     return first_value(formula.function(formula.constants(running.variables)), value, increment)
+
+
+def first_value(ends: Callable[[int], object], value: int, increment: int) -> int | None:
+    """Return the first value after `value` at which a counter ends its loop; None if it never does.
+
+    ends: returns a true value for the counter's values from the end on. If it holds for `value` itself, it cannot be
+        what ends the loop, which still runs.
+    """
+    if ends(value) or not ends(value + FAR * increment):
+        return None
+    low, high = 0, FAR
+    while high - low > 1:
+        middle = (low + high) // 2
+        low, high = (low, middle) if ends(value + middle * increment) else (middle, high)
+    return value + high * increment
+
+
+def range_of(items: ast.expr, running: Running) -> range | None:
+    """Return the range that numbers the items of a `for` loop, also inside `zip`, `enumerate` or a progress bar."""
+    for expression in (items, ast.Attribute(items, "iterable", ast.Load())):  # a progress bar has its range there
+        if type(numbers := running.value(expression)) is range:
+            return numbers
+    if not isinstance(items, ast.Call):
+        return None
+    if called_name(items).endswith("range"):  # such as `trange`
+        bounds = [running.number(bound) for bound in items.args]
+        return range(*bounds) if {*map(type, bounds)} == {int} and bounds[2:] != [0] else None
+    if called_name(items) in ("islice", "reversed"):
+        return None
+    parts = items.args if called_name(items) == "zip" else items.args[:1]
+    return next((found for part in parts if (found := range_of(part, running)) is not None), None)
 
 
 def limits_of_steps(steps: int) -> Iterator[Limit]:

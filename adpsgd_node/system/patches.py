@@ -68,6 +68,20 @@ class Patch(enum.Enum):
         "the body of an optimizer's step, which is the `cell_contents` of torch's wrapper",
         "run only the closure and the hooks in a no-op step",
     )
+    DRY_CALLS = Scope.ALL, "`Module.__call__` and `torch.compile`", "repeat the outermost calls in a dry iteration"
+    DRY_LOSSES = (
+        Scope.ALL,
+        "`cross_entropy`, `nll_loss`, `mse_loss`, `l1_loss`, `smooth_l1_loss` and `binary_cross_entropy_with_logits` "
+        "of torch, from a large output to the next call",
+        "repeat the loss in a dry iteration",
+    )
+    DRY_BACKWARD = (
+        Scope.ALL,
+        "`torch.autograd.backward` and `torch.autograd.grad`",
+        "leave these out in a dry iteration, and weight the real micro-batches of a divided step",
+    )
+    DRY_SCALER = Scope.ALL, "`unscale_`, `step` and `update` of GradScaler", "keep the scale in a dry step"
+    DRY_CLIPPING = Scope.ALL, "`clip_grad_norm_` and `clip_grad_value_`", "return the last real norm in a dry step"
     DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
     DIVIDING_TRAINER = (
         Scope.ALL,

@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import lacks
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.no_op_step import NoOpStep
 from adpsgd_node.trainer.running_steps import RunningSteps
 from adpsgd_node.trainer.skipped_steps import SkippedSteps
@@ -250,7 +251,7 @@ class StepHooks:
         self._count_skipped = count_skipped
         self._watch_closure = watch_closure
         self._sampler, self._samples_after = sampler, False
-        self._no_op = False
+        self._no_op = self._is_dry = False
         self._rates = StepOptions()
         """The learning rates that were set to 0 for the no-op step under way."""
         self._handles: list[Any] = []
@@ -305,6 +306,7 @@ class StepHooks:
                 else:
                     if self._round is None or not self._round.under_way:
                         self._no_op = self._begin()
+                        self._is_dry = self._no_op and ITERATIONS.is_on and ITERATIONS.step_is_dry
                     is_last = self._round is None or self._round.completes(ordinal)
                 if is_last and not self._no_op:
                     self._before()
@@ -312,20 +314,24 @@ class StepHooks:
                     self._before_other()
                 if self._no_op:
                     no_op.begin()
+                if ITERATIONS.is_on:
+                    ITERATIONS.before_optimizer(is_dry=self._is_dry)
             except BaseException:
                 self._failed()
                 raise
             changed = None
-            if self._no_op:
+            if self._no_op and not ITERATIONS.is_on:  # a script that makes all its iterations sees all their rates
                 self._zero_rates(optimizer)
                 # A closure may read or set the rate.
                 changed = around_closure(given, named, self._rates.restore, lambda: self._zero_rates(optimizer))
-            elif named or given[1:]:
+            elif not self._no_op and (named or given[1:]):
                 changed = self._watch_closure(given, named)
             if self._sampler is not None and self._sampler.is_due and not self._no_op:
                 self._samples_after = any(map(callable, (*given[1:], *named.values())))
                 if not self._samples_after:
                     self._sampler.take(optimizer)
+            if self._is_dry:
+                return None
             return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
 
         return on_pre_step
@@ -343,8 +349,10 @@ class StepHooks:
         def on_post_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
             if os.getpid() != self._pid or ordinal in (around := self._running.leave()):
                 return
-            if scaler is not None:
+            if scaler is not None and not self._is_dry:
                 scaler.end_step()
+            if ITERATIONS.is_on:
+                ITERATIONS.after_optimizer(optimizer, is_dry=self._is_dry)
             if self._samples_after and self._sampler is not None:
                 self._samples_after = False
                 self._sampler.take(optimizer)
@@ -353,8 +361,10 @@ class StepHooks:
             if self._rates.are_set:
                 self._rates.restore()
             try:
-                counts = self._count_skipped or skipped.counts(optimizer)
+                counts = self._is_dry or self._count_skipped or skipped.counts(optimizer)
                 if counts and (self._round is None or self._round.step(ordinal)):
+                    if ITERATIONS.is_on:
+                        ITERATIONS.step_ended()
                     self._after()
                 else:
                     self._after_other()

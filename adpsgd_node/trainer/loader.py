@@ -39,7 +39,8 @@ from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
 from adpsgd_node.trainer.seeds import chosen_seed
 
-_END: Any = object()
+NO_BATCH: Any = object()
+"""Stands for the batch of a pass that has none."""
 
 
 def plain_loader(loader: Any) -> Any:
@@ -388,6 +389,8 @@ class Batches(PassIterator):
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
 
     def load_ahead(self) -> Loading | None:
+        if self._loading is not None:  # the latest batch was a copy
+            return self._loading
         # Workers, a subclass's own iterator and a partner draw batches in `next`, as only the training thread may.
         is_of_torch = type(self._batches).__module__.startswith("torch.")
         if self._batches is None or not is_of_torch or self.loader.num_workers or self._has_partner:
@@ -398,40 +401,49 @@ class Batches(PassIterator):
         return self._loading
 
     def _take(self) -> Any:
-        assigned, loop = self._assigned, self._assigned.loop
         if self._batches is None:
             self._begin()
-        assert self._batches is not None
-        loading, self._loading = self._loading, None
-        batches = self._batches if loading is None else loading
         if (drawing := self._drawing) is None:
-            return next(batches)
-        loop.check.reader = threading.get_ident()
+            return next(self._loaded_batches())
+        loop = self._assigned.loop
         if loop.goes_on(drawing):
-            try:
-                batch = next(batches, _END)
-                if batch is _END and assigned.has_indices:
-                    # The loader's iterator has not started yet, or has ended because no samples were assigned when
-                    # it wanted the next batch. There is a batch by now, so start a new iterator.
-                    self._batches = assigned.batches(drawing, drawing.this.taken)
-                    batch = next(self._batches)
-                elif batch is _END and drawing.this.trains and loop.driver.reads_stream_again():
-                    self._batches = assigned.batches(drawing)
-                    batch = next(self._batches, _END)
-                if batch is _END and loop.prolongs_stream(drawing):  # any rows will do for a no-op step
-                    self._batches = assigned.batches(None)
-                    batch = next(self._batches, _END)
-            except Exception:
-                drawing.take()  # the loader goes on with the next batch if the script catches this
-                raise
-            if batch is not _END:
-                drawing.take(0 if assigned.has_indices else assigned.samples_in(batch))
+            if (batch := self._load(drawing)) is not NO_BATCH:
                 return batch
             loop.passes.exhaust(drawing.this)
+        raise self._ended()
+
+    def _loaded_batches(self) -> Any:
+        """Return what yields the next batch: the loader's iterator, or a loading that another thread has begun."""
+        loading, self._loading = self._loading, None
+        return self._batches if loading is None else loading
+
+    def _load(self, drawing: Drawing) -> Any:
+        """Load and take the batch for which the pass `goes_on`; return `NO_BATCH` if a stream has ended."""
+        assigned, loop = self._assigned, self._assigned.loop
+        loop.check.reader = threading.get_ident()
+        try:
+            batch = next(self._loaded_batches(), NO_BATCH)
+            if batch is NO_BATCH and assigned.has_indices:
+                # The loader's iterator has not started yet, or has ended because no samples were assigned when it
+                # wanted the next batch. There is a batch by now, so start a new iterator.
+                self._batches = assigned.batches(drawing, drawing.this.taken)
+                batch = next(self._batches)
+            elif batch is NO_BATCH and drawing.this.trains and loop.driver.reads_stream_again():
+                self._batches = assigned.batches(drawing)
+                batch = next(self._batches, NO_BATCH)
+        except Exception:
+            drawing.take()  # the loader goes on with the next batch if the script catches this
+            raise
+        if batch is not NO_BATCH:
+            drawing.take(0 if assigned.has_indices else assigned.samples_in(batch))
+        return batch
+
+    def _ended(self) -> StopIteration:
+        """Note the end of the pass, and return the exception that tells the script."""
         self._drop_batches()
-        if loop.listener is not None:
-            loop.listener.pass_ended()
-        raise StopIteration
+        if (listener := self._assigned.loop.listener) is not None:
+            listener.pass_ended()
+        return StopIteration()
 
     def __del__(self) -> None:
         if self._drawing is not None:

@@ -43,6 +43,7 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop_driver import LoopDriver
 from adpsgd_node.trainer.model.buffers import KeptBuffers
@@ -160,8 +161,8 @@ class Loop:
         self._summary_step = 0
         self.check = StepCheck(self.steps, self.run, self.nodes, self.driver, host.header)
         self.unshared_time = UnsharedTime(host.header)
-        self.step_was_of_pass = False
-        """Whether the batches of the last step came from a pass that the nodes share."""
+        self.has_all_iterations = False
+        """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
         self.follows_counters = restored.follows_counters
         self._skips_step = self._catches_up = False
@@ -195,13 +196,17 @@ class Loop:
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
         self.memory = ScriptMemory(self._memory_host())
-        self.agreement = EpochAgreement(host.agreement, self._on_all_ranks)
+        self.agreement = EpochAgreement(host.agreement, self.on_all_ranks)
 
     def drive_by(self, driver: Driver) -> Driver:
         """Replace the loop's driver, once the script has shown which kind of loop it has. Return the new driver."""
         driver.take_over(self.driver)
         self.driver = self.check.driver = driver
         return driver
+
+    def make_all_iterations(self) -> None:
+        """Note that the script's own counters and schedulers are right, as it makes the steps of other nodes, too."""
+        self.has_all_iterations = self.check.has_all_iterations = self.rates.has_all_iterations = True
 
     # The data
 
@@ -219,11 +224,6 @@ class Loop:
     def skipping(self) -> bool:
         """Whether the script is in a part of its training that the run had trained already, such as an epoch."""
         return self.steps.skipping(self.run()) or (self._catches_up and not self.steps.detached)
-
-    @property
-    def pass_is_prolonged(self) -> bool:
-        """Whether the training pass goes on only because its driver `prolongs` it."""
-        return (this := self.passes.current) is not None and this.prolonged and not this.closed
 
     def nodes(self) -> int:
         """Return the number of nodes that train."""
@@ -346,6 +346,20 @@ class Loop:
             self.host.between_batches()
         return more
 
+    def between_batches(self) -> None:
+        """Do what `goes_on` does, before a batch that is only a copy."""
+        if self.host.header.save_state > self.memory.request:
+            self.remember()
+        self.host.between_batches()
+
+    def end_pass(self, this: Pass) -> None:
+        """End a pass that has had all its iterations; see `Passes.leave_ends_to`."""
+        if not this.closed:
+            self.passes.exhaust(this)
+            if this is self.passes.current:
+                self._pass_ended(this)
+        self.between_batches()
+
     def leave_epoch(self, this: Pass) -> None:
         """End a skipped pass without a step, as the script leaves its epoch. Raises `SystemExit` if the node leaves."""
         self.host.between_batches()
@@ -356,13 +370,6 @@ class Loop:
             for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
                 parameter.grad = None
         self.memory.leave_epoch()
-
-    def prolongs_stream(self, drawing: Drawing) -> bool:
-        """Return whether a pass goes on with no-op steps, although this node's part of its stream has ended."""
-        if prolongs := drawing.this is self.passes.current and self.driver.prolongs():
-            self.passes.prolong(drawing.this)
-            self.skip_step(catching_up=False)
-        return prolongs
 
     def took_last_batch(self) -> bool:
         """Return whether the training pass has no further batch; always False for a stream."""
@@ -452,7 +459,7 @@ class Loop:
         self.host.between_batches()
         return decision() if relayed is None else relayed.reached
 
-    def _on_all_ranks(self, work: Callable[[], int]) -> int:
+    def on_all_ranks(self, work: Callable[[], int]) -> int:
         """Like `decide`, but without saving or leaving, so it may also be called at the end of a step."""
         key = self.passes.trained, -next(self._decisions)
         relayed = self.host.source.relay(key, lambda: Batch(Kind.NO_OP, (), work()))
@@ -471,7 +478,7 @@ class Loop:
             return self.host.header.stopping
 
         if self.agreement.is_on:
-            return bool(self._on_all_ranks(vote))
+            return bool(self.on_all_ranks(vote))
         self.host.vote_to_end()
         return False
 
@@ -490,6 +497,9 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
+        if self.has_all_iterations and ITERATIONS.step_is_dry:
+            self._begin_dry_step()
+            return True
         if steps.detached:
             steps.begin(no_op=self._skips_step)
             if self.memory.is_watching:
@@ -501,19 +511,36 @@ class Loop:
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
         if steps.no_op or self.memory.is_watching:
             self.memory.before_step(trains=not steps.no_op, skips=steps.no_op and (self.skipping or self.run().ended))
-        if steps.tried - steps.awaited_at <= 1:  # the script may validate before its next step
-            self.memory.is_due = True
         if self.driver.start_is_open:
             self.driver.settle_start()
         if first_of_pass := passes.current is not None and not passes.current.stepped:
             self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
             self._announce_pass()
         self.check.before_step(steps.batches, self._pause_s)
-        self.rates.before_step(first_of_pass=first_of_pass)
+        if self.has_all_iterations:
+            self.rates.before_own_step(first_of_pass=first_of_pass, skipping=steps.no_op and self.skipping)
+        else:
+            self.rates.before_step(first_of_pass=first_of_pass)
         return steps.no_op
+
+    def _begin_dry_step(self) -> None:
+        steps = self.steps
+        steps.begin_dry()
+        self._catches_up = not steps.made
+        if self.memory.is_watching:
+            self.memory.before_step(trains=False, skips=self.skipping or self.run().ended)
+        if self.rates.has_plateau and not steps.detached:
+            self.rates.before_own_step(first_of_pass=False, skipping=self.skipping)
 
     def end_step(self) -> int:
         """Count the round that has ended, and return the samples that it adds to the run."""
+        if self.steps.is_dry:
+            if self._skips_step:  # the step was to be computed, but has had no batch of its own
+                self._skips_step = False
+                self._buffers.forget()
+            self.unshared_time.no_op_step()
+            self.driver.after_step()
+            return 0
         is_first = not self.steps.tried
         samples, batches, this = self.steps.end(), self.passes.last_step, self.passes.current
         if self._buffers.are_kept or (this is not None and this.taken > this.counted):
@@ -521,7 +548,7 @@ class Loop:
         if batches is not None or not self._skips_step:
             self.check.after_step(batches)
         self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
-        self._skips_step, self.step_was_of_pass = False, batches is not None
+        self._skips_step = False
         if self.steps.no_op:
             self.unshared_time.no_op_step()
         elif self.steps.detached:
@@ -606,6 +633,9 @@ class Loop:
         else:
             for handle in self._handles:
                 handle.remove()
+            if self.has_all_iterations:
+                self.driver.release()
+                ITERATIONS.stop()
 
     def release(self) -> None:
         """Let the script's loaders and counters work as under plain Python, if the node has finished."""
@@ -628,27 +658,28 @@ class Loop:
         this, was_closed = drawing.this, drawing.this.closed
         unproven = not (self.steps.made or self.steps.detached) and self._rate_is_unproven()
         probes = self.steps.tried == 1 and not this.after_end and unproven
-        if drawing.goes_on(probes=probes, prolongs=lambda: this is self.passes.current and self.driver.prolongs()):
-            if this.prolonged:
-                self.skip_step(catching_up=False)
+        if drawing.goes_on(probes=probes):
             no_op = this.after_end or (this.shape is not None and this.batches[this.taken].kind is Kind.NO_OP)
             # Even for a no-op step, the forward pass changes buffers such as BatchNorm's statistics.
             if (no_op or unproven) and not (self._buffers.are_kept and this.taken):
                 self._buffers.keep()
             return True
         if this is self.passes.current and not was_closed:
-            self._pass_ended_at = time.monotonic()
-            if this.no_op:
-                self._settle_buffers(undo=True)  # for batches that have followed the last step
-                if self._skips_step:  # the no-op step that is due comes in the next pass
-                    self._buffers.keep()
-            if self.agreement.is_due:
-                self._agree_on_epoch(this)
-            self.check.pass_ended(this)
-            self.driver.pass_ended()
-            if self.driver.last_pass_has_ended and not self.steps.detached:
-                mark_ended(self.host.header)
+            self._pass_ended(this)
         return False
+
+    def _pass_ended(self, this: Pass) -> None:
+        self._pass_ended_at = time.monotonic()
+        if this.no_op:
+            self._settle_buffers(undo=True)  # for batches that have followed the last step
+            if self._skips_step:  # the no-op step that is due comes in the next pass
+                self._buffers.keep()
+        if self.agreement.is_due:
+            self._agree_on_epoch(this)
+        self.check.pass_ended(this)
+        self.driver.pass_ended()
+        if self.driver.last_pass_has_ended and not self.steps.detached:
+            mark_ended(self.host.header)
 
     def _announce_pass(self) -> None:
         """Let the other nodes expect this one at the end of its pass, if that pass is a part of an epoch."""
@@ -691,7 +722,9 @@ class Loop:
 
         def point() -> Point:
             step, counters = self.driver.counted()
-            by_epochs = passes.shape is not None and not (passes.shape.endless or self._jumps)
+            by_epochs = passes.shape is not None and not (
+                passes.shape.endless or self._jumps or self.driver.counts_steps
+            )
             resumed = not passes.earlier_epochs and (self.restored.by_script or passes.first_epoch > 0)
             epoch = passes.epoch if by_epochs else -1
             return Point(epoch, step, self.run().progress, counters, resumed, self.driver.by_framework)

@@ -103,10 +103,6 @@ class LoopDriver(abc.ABC):
     def pass_ended(self) -> None:  # noqa: B027 - likewise
         """Note that a training pass has no further batch."""
 
-    def prolongs(self) -> bool:
-        """Return whether a pass that would end early is to go on with no-op steps."""
-        return False
-
     def explains_rate(self) -> bool:
         """Return whether a rate that the script has just changed by hand follows the run, or has got a warning."""
         return False
@@ -114,10 +110,6 @@ class LoopDriver(abc.ABC):
     def counted(self) -> tuple[int, frozenset[str]]:
         """Return the steps that the script's counters show, and their last names, if these follow the run."""
         return 0, frozenset()
-
-    def knows_counter(self) -> bool:
-        """Return whether the counter that ends the loop follows the run, or gets a warning that names it."""
-        return False
 
     # The end
 

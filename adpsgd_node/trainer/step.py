@@ -109,7 +109,7 @@ class Step:
                 self.gradients.before_step()
             if self.late_start.is_under_way:
                 self.late_start.before_step()
-            self.training.copies.averages.before_step(self._position)
+            self.training.copies.averages.before_step(None if self.loop.has_all_iterations else self._position)
             if self.strategy.waits:
                 self.prepare(early=True)
         if self._is_timed:

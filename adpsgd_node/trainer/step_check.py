@@ -62,6 +62,8 @@ class StepCheck:
         self.driver, self.restart = driver, SkippedEpochs()
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
+        self.has_all_iterations = False
+        """Whether the script makes the steps of other nodes, too, so that its counts and lengths are right."""
         self.reader = 0
         """The thread that has taken a batch from the loader since the last step; 0 if none has."""
         self._steps, self._passes, self._run, self._nodes = steps, steps.passes, run, nodes
@@ -180,7 +182,7 @@ class StepCheck:
         The source is read only once, after the first such pass.
         """
         shape = this.shape
-        if self._has_read_epoch or self.driver.by_framework or shape is None or this is not self._passes.current:
+        if self.has_all_iterations or self._has_read_epoch or self.driver.by_framework or shape is None:
             return
         if this.no_op or this.taken >= shape.length or self._nodes() < 2:
             return
@@ -195,7 +197,6 @@ class StepCheck:
     def loop_ended(self) -> None:
         """Check the end of the script's loop. Raises `ConfigError` if it has ended among the epochs that it skips."""
         run, this = self._run(), self._passes.current
-        # `knows_counter` stays True while the script only skips epochs, so it must not excuse an end among them.
         if this is None or this.shape is None or run.ended or self.driver.has_counter:
             return
         # A late node's first steps in an epoch that it trains may change nothing, too, and so show the same model.
@@ -216,7 +217,7 @@ class StepCheck:
                     "early, put that check under `if not adpsgd_node.epoch_is_skipped():`"
                 )
         elif (
-            not (this.exhausted or run.target or self.driver.asks_to_stop or self.driver.knows_counter())
+            not (this.exhausted or run.target or self.driver.asks_to_stop or self.has_all_iterations)
             and self._nodes() > 1
             and not self.has_fixed_epochs
         ):
@@ -256,6 +257,9 @@ class StepCheck:
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""
         steps, this = self._steps, self._passes.current
+        if self.has_all_iterations:
+            self._has_read_limit = True
+            return
         if self.driver.asks_to_stop or self.driver.by_framework or this is None or this.no_op or steps.detached:
             return
         if not self._has_read_limit and this.counted >= COUNTER_STEPS * self._passes.step_batches:
@@ -263,7 +267,7 @@ class StepCheck:
             earlier, self._possible_limits = self._possible_limits, list(limits_of_steps(steps.tried))
             self._limit = next((one for one in self._possible_limits if one in earlier), None)
             self._has_read_limit = bool(earlier) or not self._possible_limits
-        if (limit := self._limit) is None or self._nodes() < 2 or self.driver.knows_counter():
+        if (limit := self._limit) is None or self._nodes() < 2:
             return
         self._limit, samples = None, steps.samples_at(limit.number)
         if this.shape is not None and limit.number == this.shape.length:

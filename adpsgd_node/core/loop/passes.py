@@ -239,6 +239,10 @@ class Passes:
         self.last_step: list[Batch] | None = None
         """The batches of the step that has ended last, as `step_under_way` has returned them."""
         self.ledger = ledger
+        self.ends_passes = True
+        """Whether a pass ends when the run has trained its epoch; see `leave_ends_to`."""
+        self.end_of: Callable[[Pass], float] = lambda this: (this.epoch + 1) * (this.shape.size if this.shape else 0)
+        """Returns the run's progress at which a pass has nothing left to train."""
         self._candidates: list[Pass] = []
         """The passes that may still turn out to train, the oldest first."""
         self._resumed = False
@@ -269,6 +273,10 @@ class Passes:
     def add_data(self, size: int) -> None:
         """Note that the script has a loader or sampler whose epochs have `size` samples; 0 means a stream."""
         self.sizes += [size] * (size not in self.sizes)
+
+    def leave_ends_to(self, end_of: Callable[[Pass], float]) -> None:
+        """Note that the script's passes have dry iterations between these batches, and so end as on one machine."""
+        self.ends_passes, self.end_of = False, end_of
 
     def start_at(self, epoch: int, *, resumed: bool) -> None:
         """Note the epoch at which the script's loop began, and correct the epoch of the training pass accordingly.
@@ -539,7 +547,7 @@ class Passes:
         shape = this.shape
         if not shape or shape.endless or this.form.whole or (this.batches and this.batches[-1].kind is not Kind.NO_OP):
             return False
-        return max(self.cursor - run.extra, run.progress) >= (this.epoch + 1) * shape.size
+        return max(self.cursor - run.extra, run.progress) >= self.end_of(this)
 
     def only_reads(self, this: Pass, number: int) -> bool:
         """Return whether the loop asks for the batch `number` although a backward pass would be due if it trained."""
@@ -561,7 +569,7 @@ class Passes:
         """
         is_at_end = this.left_out and this.shape is not None and this.taken + this.left_out >= this.shape.length
         is_within_step = self.step_batches > 1 and not is_at_end and self.is_within_step(this, this.taken)
-        if not this.trains or not self.step_batches or is_within_step:
+        if not (this.trains and self.step_batches and self.ends_passes) or is_within_step:
             return False
         if run.ended:
             return bool(this.stepped) or not this.no_op

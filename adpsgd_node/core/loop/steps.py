@@ -59,6 +59,10 @@ class Steps:
         """Samples in each further step if the script has set `node.batch_size`; None otherwise."""
         self.no_op = False
         """Whether the current step changes nothing. Between two steps, this describes the last step."""
+        self.is_dry = False
+        """Whether that step is dry: a no-op step that is not even computed, and has no batch of the run."""
+        self.dry = 0
+        """Number of dry steps."""
         self.batches: list[Batch] | None = None
         """The batches with which the current step has begun; see `Passes.step_under_way`."""
         self.from_loader = 0
@@ -74,7 +78,7 @@ class Steps:
         self.extra = 0
         """Those of them that it has declared as extra; see `ExtraSamples`."""
         self.least = 0
-        """The progress that the script's own counter shows for the end of its next step; 0 if no counter follows."""
+        """The script's position at the end of its next step, if it makes all its iterations; else 0."""
         self.has_fixed_epochs = False
         """Whether the script takes `len(loader)` batches as an epoch, so that each node makes all its steps."""
         self.is_visited_by_all = False
@@ -142,9 +146,15 @@ class Steps:
 
         no_op: whether the step must change nothing, whatever its batches are.
         """
+        self.is_dry = False
         batches = self.batches = self.passes.step_under_way()
         # After the end, a step on no new batch would add what the last pass has left to the final model.
         self.no_op = no_op or self.passes.is_no_op(batches) or (self.detached and batches == [])
+
+    def begin_dry(self) -> None:
+        """Note that a dry step begins. Nothing else is told of it."""
+        self.no_op = self.is_dry = True
+        self.dry += 1
 
     def end(self) -> int:
         """Count the step that has ended, and return the samples that it adds to the run."""
@@ -308,7 +318,8 @@ class ExtraSamples:
         if steps.owed < 1:
             return 0
         alone = int(steps.least_weight * steps.samples)  # where the run would be if this node had trained alone
-        shape = this.shape if this is not None and steps.least_weight == 1 else None
+        # A script that ends its passes itself tells its position by `least`.
+        shape = this.shape if this is not None and steps.least_weight == 1 and steps.passes.ends_passes else None
         if this is not None and shape is not None and not shape.endless and not this.form.whole:
             alone = this.epoch * shape.size + min(shape.size, this.counted * shape.batch)
         extra = max(0, min(int(steps.owed), progress + samples - max(alone, steps.least), samples))

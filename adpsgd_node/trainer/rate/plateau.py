@@ -94,11 +94,14 @@ class SharedPlateau:
             self._state, (first, *others) = heard, self._rates()
             self._propose([heard.rate or float(scheduler.optimizer.defaults.get("lr") or first), *others])
 
-    def before_step(self, *, skipping: bool, epoch: int = -1) -> None:
-        """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already."""
+    def before_step(self, *, skipping: bool, epoch: int | None = -1) -> None:
+        """Adopt the run's state. skipping: whether the step is in an epoch that the run has trained already.
+
+        epoch: None if the script makes all its iterations, and so as many calls as one machine.
+        """
         # With `first = count // len(loader)`, the script begins too early, as `count` has only this node's steps.
-        self._repeats_epoch = skipping and 0 <= epoch < min(self.reached, self._saved_epochs)
-        if not skipping and self.reached != epoch:
+        self._repeats_epoch = skipping and epoch is not None and 0 <= epoch < min(self.reached, self._saved_epochs)
+        if not skipping and epoch not in (None, self.reached):
             self._calls_each_epoch = False
         # At the start and in skipped epochs, a checkpoint or another scheduler may have set a rate without the cuts.
         # The state's rate includes the changes by hand before its call, which a replay has yet to repeat.

@@ -76,6 +76,12 @@ class Rates:
         """Whether the script has named a scheduler of another class, so that rates set by hand cause no warning."""
         self.counts_own_steps = False
         """Whether the script was seen to set a rate by its own steps, and no counter is known that would mend this."""
+        self.has_all_iterations = False
+        """Whether the script calls its schedulers in the steps of other nodes, too, so that none needs to be moved."""
+        self.has_plateau = False
+        self._unmoved: dict[Any, int] = {}
+        """The schedulers of such a script, each with its position when it was found."""
+        self._at_pass_start: list[list[Any]] = []
         self.hand_set = HandSetRate()
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, check.warn
@@ -140,7 +146,7 @@ class Rates:
         """
         if self._searches:
             return
-        unchanged = self._rates() == self.last
+        unchanged, replays = self._rates() == self.last, replays or self.has_all_iterations
         if replays:
             self._settings.rewind()
         self._search()
@@ -160,46 +166,35 @@ class Rates:
     def resumed_at(self) -> int:
         """Return the largest position to which the script itself has put a scheduler, as from its own checkpoint."""
         reacting = [one for one in self._others if isinstance(one, ReduceLROnPlateau) and not self._is_restored(one)]
-        return max([0, *(calls.own_position or 0 for calls in self._calls.values()), *map(position, reacting)])
+        followed = (calls.own_position or 0 for calls in self._calls.values())
+        return max([0, *followed, *self._unmoved.values(), *map(position, reacting)])
 
     def resumed_at_step(self) -> float:
         """Return the position of `resumed_at` in optimizer steps; 0 if no such scheduler was called within a pass."""
         counting = [calls for calls in self._calls.values() if calls.calls_per_step]
-        return max(((calls.own_position or 0) / calls.calls_per_step for calls in counting), default=0.0)
+        steps = [(calls.own_position or 0) / calls.calls_per_step for calls in counting]
+        for scheduler, first in self._unmoved.items():
+            if calls := position(scheduler) - first:
+                steps.append(first / max(1, calls // self._steps.tried))
+        return max(steps, default=0.0)
 
     def schedulers(self) -> list[Any]:
         """Return the schedulers whose calls the node counts."""
-        return [*(follower.scheduler for follower in self._calls), *(plateau.scheduler for plateau in self._plateaus)]
-
-    def foreign_by_steps(self) -> str | None:
-        """Return the class name of a followed scheduler that is not torch's; None if there is none."""
-        return next((type(candidate.thing).__name__ for candidate in self._foreign.followed), None)
+        return [*self._unmoved, *(plateau.scheduler for plateau in self._plateaus)]
 
     def plateau_calls(self) -> int:
         return sum(plateau.reached for plateau in self._plateaus)
 
     def state_of(self, scheduler: Any) -> Any:
         """Return what the node has counted for one of `schedulers`, as plain values."""
-        if (follower := follower_of(scheduler)) is None:
-            return self._plateau_of(scheduler).reached
-        return follower.positions, self._calls[follower].state(self._run())
+        return self._plateau_of(scheduler).reached if isinstance(scheduler, ReduceLROnPlateau) else None
 
     def resume(self, scheduler: Any, state: Any) -> None:
         """Set a result of `state_of`, as the script has left that epoch. The caller restores the scheduler itself."""
         if scheduler not in self._known():
             self._add(scheduler)
-        if (follower := follower_of(scheduler)) is None:
+        if isinstance(scheduler, ReduceLROnPlateau):
             self._plateau_of(scheduler).reached = state
-        else:
-            follower.positions = state[0]
-            self._calls[follower].resume(state[1])
-
-    def catch_up(self) -> None:
-        """Move the resumed schedulers that count steps to the run's step, which may be in the middle of an epoch."""
-        for follower, calls in self._calls.items():
-            if calls.catch_up(self._run()):
-                follower.catch_up()
-        self.last = self._rates()
 
     def _plateau_of(self, scheduler: Any) -> SharedPlateau:
         return next(plateau for plateau in self._plateaus if plateau.scheduler is scheduler)
@@ -226,6 +221,42 @@ class Rates:
         for plateau in self._plateaus:
             plateau.before_step(skipping=self._skipping, epoch=steps.passes.epoch)
         rates = self._rates()
+        self._check_zero(rates)
+        if steps.tried and not self._length_is_checked:
+            self._check_length()
+        # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
+        by_hand = steps.tried and rates != self.last and self._by_hand(rates) is not None
+        if by_hand and self._searches < MAX_SEARCHES:
+            by_hand = not self._search()
+        has_warned = bool(self._plateaus) and self._warn_of_own_plateau()
+        if by_hand and not (has_warned or first_of_pass or self.by_progress) and self._nodes() > 1:
+            self._check_by_hand()
+
+    def before_own_step(self, *, first_of_pass: bool, skipping: bool) -> None:
+        """Take the place of `before_step` if the script makes all iterations. Only what depends on a metric is moved.
+
+        skipping: whether the script catches up with the run, and so sees the same model again and again.
+        """
+        steps = self._steps
+        if self._settings.rewound:
+            self._settings.before_step(trains=not steps.no_op)
+        if first_of_pass:
+            self._at_pass_start = self._rates()
+            # A script may create a plateau scheduler for a later stage.
+            if steps.made and self._searches < MAX_SEARCHES and steps.passes.trained.bit_count() == 1:
+                self._search()
+        # A rate that stays through an epoch may have been set by a metric, which a replay does not see again.
+        if not (steps.made or steps.no_op or self._unmoved) and self._rates() == self._at_pass_start:
+            self._at_pass()
+        for plateau in self._plateaus:
+            plateau.before_step(skipping=skipping, epoch=None)
+        if not steps.no_op:
+            self._check_zero(self._rates())
+            if self._plateaus:
+                self._warn_of_own_plateau()
+
+    def _check_zero(self, rates: list[list[Any]]) -> None:
+        steps = self._steps
         at_zero = not steps.no_op and 0 in rates[0] and all(own and not any(own) for own in rates)
         self._steps_at_zero = self._steps_at_zero + 1 if at_zero else 0
         if self._steps_at_zero == STEPS_AT_ZERO:
@@ -233,19 +264,14 @@ class Rates:
                 f"the learning rate has been 0 for {STEPS_AT_ZERO} steps, so this node learns nothing. Make the "
                 "schedule as long as the run, or end the run with the schedule: --steps N"
             )
-        if steps.tried and not self._length_is_checked:
-            self._check_length()
-        # An unexplained change of a rate may come from a scheduler that the script has created after the last search.
-        by_hand = steps.tried and rates != self.last and self._by_hand(rates) is not None
-        if by_hand and self._searches < MAX_SEARCHES:
-            by_hand = not self._search()
-        if self._plateaus and self._nodes() > 1 and any(one.channel is UNSHARED for one in self._plateaus):
+
+    def _warn_of_own_plateau(self) -> bool:
+        if is_own := self._nodes() > 1 and any(one.channel is UNSHARED for one in self._plateaus):
             self._warn(
                 "ReduceLROnPlateau lowers the learning rate by this node's own metric, as the nodes share only one "
                 "such scheduler, and none with allreduce. To avoid that, use a schedule by steps or epochs"
             )
-        elif by_hand and not (first_of_pass or self.by_progress) and self._nodes() > 1:
-            self._check_by_hand()
+        return is_own
 
     def _follow_foreign(self) -> None:
         """Follow the objects that have proven to be schedulers, and warn of one that may prove so too late."""
@@ -333,7 +359,7 @@ class Rates:
             )
 
     def _known(self) -> list[Any]:
-        return [*(follower.scheduler for follower in self._calls), *self._others]
+        return [*(follower.scheduler for follower in self._calls), *self._others, *self._unmoved]
 
     def _by_hand(self, rates: list[list[Any]]) -> Optimizer | None:
         """Return an optimizer whose rates have changed since the last step, but not by a known scheduler; else None."""
@@ -403,6 +429,8 @@ class Rates:
         new.sort(key=lambda one: groups.index(id(one.optimizer.param_groups)))
         for scheduler in new:
             self._add(scheduler)
+        if self.has_all_iterations:
+            return False
         return self._foreign.watch([one for one in things if not isinstance(one, LRScheduler)])
 
     def _add(self, scheduler: Any, *, named: bool = False) -> None:
@@ -416,6 +444,9 @@ class Rates:
             self._others.append(scheduler)
             if isinstance(scheduler, ReduceLROnPlateau):
                 self._add_plateau(scheduler)
+            return
+        if self.has_all_iterations:
+            self._unmoved[scheduler] = position(scheduler)
             return
         is_torch = isinstance(scheduler, LRScheduler)
         self.by_progress |= not is_torch  # nothing shows which rates such a scheduler sets
@@ -459,6 +490,7 @@ class Rates:
         edited &= not self._restored.by_script  # the learning rate of the script's own checkpoint is no edit
         # After an earlier `join` of the script, the run's state is that of an earlier stage's scheduler.
         channel = UNSHARED if self._plateaus or self._steps.passes.earlier_epochs else self._channel
+        self.has_plateau = True
         self._plateaus.append(
             SharedPlateau(
                 scheduler,

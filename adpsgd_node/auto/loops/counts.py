@@ -1,0 +1,115 @@
+"""Read the numbers that may end the script's running loops, and how much further each can grow.
+
+Nothing shows in the source whether such a *count* is one of steps, of epochs or of something else. `length` finds that
+out from how it grows between two readings.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
+
+from adpsgd_node.auto.loops.stack import OpenLoop, Stack
+from adpsgd_node.source.loops import end_value
+from adpsgd_node.source.scope import Exit
+from adpsgd_node.source.syntax import incremented, last_name, reset, walk
+
+
+@dataclass(frozen=True, slots=True)
+class Count:
+    """The variable of a `for` loop over a range, or one that a way out of a loop compares with a limit."""
+
+    stack: Stack
+    loop: OpenLoop
+    variable: str
+    value: int
+    limit: range | Exit
+
+    @property
+    def key(self) -> Hashable:
+        """Identifies the count in later readings, without keeping its frame alive."""
+        return self.loop.node, self.variable, None if isinstance(self.limit, range) else self.limit
+
+    @property
+    def is_of_outermost_loop(self) -> bool:
+        return self.loop is self.stack.loops[0]
+
+    @property
+    def restarts(self) -> bool:
+        """Whether the count begins again in each round of a loop around it, such as in each epoch."""
+        outermost, home = self.stack.loops[0], self.loop.running
+        if isinstance(self.limit, range):
+            return not self.is_of_outermost_loop
+        if any(self.variable in loop.targets for loop in self.stack.loops[1:] if loop.running is home):
+            return True
+        if home is outermost.running:
+            return not self.is_of_outermost_loop and self.variable in reset([outermost.node])
+        return self.variable in reset(home.scope.node.body)
+
+    @property
+    def ends_training(self) -> bool:
+        """Whether the limit ends the training, and not only a loop that another function may run again."""
+        outermost = self.stack.loops[0]
+        if self.loop.running is outermost.running:
+            return True
+        tested = (name for way_out in outermost.running.scope.exits(outermost.node) for name in way_out.variables)
+        return last_name(self.variable) in map(last_name, tested)
+
+    @property
+    def is_tested_in_each_step(self) -> bool:
+        """False for `while step < n: for batch in loader:`, which trains on to the end of its epoch."""
+        return isinstance(self.limit, range) or self.loop is self.stack.loops[-1]
+
+    def rounds_left(self, growth: int) -> int | None:
+        """Return how often the count can yet grow by so much and have a step; None if it never ends its loop."""
+        if isinstance(self.limit, range):
+            return max(0, (self.limit[-1] - self.value) // growth) if growth * self.limit.step > 0 else None
+        sign = 1 if growth > 0 else -1
+        if (end := end_value(self.loop.running, self.limit, self.variable, sign)) is None:
+            return None
+        last = end if self._steps_before_test(self.limit) else end - sign
+        return max(0, (last - self.value) // growth)
+
+    @property
+    def is_raised_before_step(self) -> bool:
+        """Whether the count includes the present step already."""
+        return (line := self._line_of_increment()) is not None and line <= self.loop.running.line
+
+    def _steps_before_test(self, way_out: Exit) -> bool:
+        """Return whether the loop goes from the increment to the step before it tests the limit."""
+        steps, tests = self.loop.running.line, way_out.line
+        if self.variable in self.loop.targets:
+            return steps < tests
+        if (counts := self._line_of_increment()) is None:
+            return False
+        return counts <= steps < tests or steps < tests < counts or tests < counts <= steps
+
+    def _line_of_increment(self) -> int | None:
+        """Return the line of the loop in which the count grows; that of the running call if it has grown inside it."""
+        home, frames = self.loop.running, self.stack.frames
+        for running in frames[frames.index(home) :]:
+            statements = running.loops[:1] if running is home else running.scope.node.body
+            for node in walk(statements):
+                if (found := incremented(node)) and last_name(ast.unparse(found[0])) == last_name(self.variable):
+                    if running is home:
+                        return int(node.lineno)
+                    return home.line if node.lineno <= running.line else None
+        return None
+
+
+def counts_in(stack: Stack, ranges: dict[ast.AST, range | None]) -> Iterator[Count]:
+    """Yield the counts of the running loops.
+
+    ranges: the range of each loop at its first reading, which this function adds. A bound may change while its loop
+        runs, as in `for step in range(step, steps)`.
+    """
+    for loop in stack.loops:
+        if loop.node not in ranges:
+            ranges[loop.node] = loop.numbers
+        if (numbers := ranges[loop.node]) and (value := loop.number_in(numbers)) is not None:
+            yield Count(stack, loop, loop.targets[-1] if loop.targets else "", value, numbers)
+        for way_out in loop.running.scope.exits(loop.node):
+            for variable in dict.fromkeys(way_out.variables):
+                if type(value := loop.running.number(variable)) is int:
+                    yield Count(stack, loop, variable, value, way_out)

@@ -1,0 +1,96 @@
+"""Provide the functions that rewritten code calls; that code imports this module as `__loops__`.
+
+Each function first asks `is_compiling`. torch.compile takes the answer for a constant, so it traces nothing further,
+and builds the graph of the original code.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from adpsgd_node.auto.loops.script_state import SCRIPT
+from adpsgd_node.auto.loops.script_state import TRAINING_LOOPS as TRAINING_LOOPS
+
+is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
+is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
+
+
+def holds(file: str, line: int) -> bool:
+    """Return whether the test in this line must not end its loop, as early stopping would come too soon."""
+    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.holds_back(file, line)
+
+
+def stops(file: str, line: int) -> bool:
+    """Return whether the test in this line must end its loop, as the early stopping of most nodes has ended the run."""
+    return not is_compiling() and SCRIPT.driver is not None and SCRIPT.driver.stops(file, line)
+
+
+def cause(index: int) -> bool:
+    """Note which part of a test ends a loop, and return True."""
+    if not is_compiling():
+        SCRIPT.exit_cause = index
+    return True
+
+
+def left(key: str) -> None:
+    """Note that a loop has ended, or was left by `break` or `return`."""
+    if not is_compiling() and SCRIPT.driver is not None:
+        SCRIPT.driver.left(key)
+
+
+def begins(key: str) -> None:
+    """Note that the outermost loop of a function is about to begin."""
+    if not is_compiling():
+        SCRIPT.rounds[key] = 0
+
+
+def iterates(key: str) -> None:
+    """Note that the outermost loop of a function begins an iteration."""
+    if is_compiling():
+        return
+    SCRIPT.rounds[key] = SCRIPT.rounds.get(key, 0) + 1
+    if key == SCRIPT.epoch_loop and SCRIPT.driver is not None:
+        SCRIPT.driver.iteration_began()
+
+
+def caught(key: str) -> tuple[type[BaseException], ...]:
+    """Return the exceptions after which a loop calls `handle`, and goes on with its next iteration."""
+    return () if is_compiling() or key != SCRIPT.epoch_loop or SCRIPT.driver is None else SCRIPT.driver.caught()
+
+
+def handle() -> None:
+    """Give the script the data of the epoch that it has just left."""
+    assert SCRIPT.driver is not None, "see `caught`"
+    SCRIPT.driver.handle(sys.exception())
+
+
+def cycle(function: Any) -> Any:
+    """Return what the script calls in place of a function that it knows as `cycle`."""
+    if is_compiling() or function is not itertools.cycle or SCRIPT.is_outside_run:
+        return function
+    return _cycle
+
+
+def _cycle(iterable: Any) -> Iterator[Any]:
+    """Like `itertools.cycle`, but read a DataLoader again for each pass.
+
+    `itertools.cycle` would repeat the batches of the first pass, of which only this node's part are real ones.
+    """
+    loader = getattr(iterable, "loader", iterable) if isinstance(iterable, Iterator) else iterable
+    if not is_loader(loader):
+        return itertools.cycle(iterable)
+    return passes_over(iterable, loader)
+
+
+def passes_over(first: Any, loader: Any) -> Iterator[Any]:
+    """Yield the batches of `first`, and then those of `loader` again and again, unless a pass is empty."""
+    for batches in itertools.chain([first], itertools.repeat(loader)):
+        is_empty = True
+        for batch in batches:
+            is_empty = False
+            yield batch
+        if is_empty:
+            return

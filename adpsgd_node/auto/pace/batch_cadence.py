@@ -1,0 +1,331 @@
+"""Find the iterations of a script with a loader, and plan each step before its first batch is fetched.
+
+Usually a script works on the batch that it has just fetched, and a step begins with the first batch after the step
+before. But Accelerate's loader and a prefetching thread are one batch ahead, which is their *lag*. And some scripts
+fetch a whole step at once, or their next batch in the middle of an iteration. So each batch waits in a queue with its
+weight, until the script *enters* its iteration: at a fetch or a call that follows a backward pass.
+
+A pass may only be an evaluation. So it is *unproven* until its first backward pass, and has only real batches so far.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from adpsgd_node.auto.pace.planner import DRY_STEP, Plan, Planner
+from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.passes import Pass
+from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+
+
+@dataclass(eq=False, slots=True)
+class ScriptPass:
+    """A pass as the script sees it, with the copies among its batches."""
+
+    inner: Pass
+    length: int | None
+    """The batches that the pass has on one machine; None if that is not known."""
+    left_out: int = 0
+    """The samples of its epoch that lie before the pass, as the script has resumed in that epoch."""
+    handed: int = 0
+    samples: int = 0
+    copies: set[int] = field(default_factory=set)
+    """The indices of the copies that the pass has yielded while it was unproven, as no samples were left."""
+    first_plan: Plan = DRY_STEP
+    has_ended: bool = False
+
+
+class _Batch(NamedTuple):
+    number: int
+    """Counts the batches of all training passes."""
+    plan: Plan
+    weight: float
+
+
+class BatchCadence:
+    """Begins the iterations of one such script; see `Listener` in `trainer/dry/iterations.py`."""
+
+    def __init__(self, loop: Loop, planner: Planner, step_was_skipped: Callable[[], None]) -> None:
+        self.current: ScriptPass | None = None
+        """The latest training pass."""
+        self.handed = 0
+        """The batches of all training passes."""
+        self.gave_copy = False
+        """Whether the latest batch was a copy."""
+        self.step_was_skipped = step_was_skipped
+        self._loop, self._planner = loop, planner
+        self._position, self._accumulation = planner.position, planner.accumulation
+        self._unproven: ScriptPass | None = None
+        self._waiting = deque[_Batch]()
+        self._entered: _Batch | None = None
+        """The batch of the present iteration, until its backward pass."""
+        self._plan, self._planned_at = Plan(Turn.REAL), 0
+        """The plan of the latest batch, and the number of that plan's first batch."""
+        self._pass_began = self._step_began = 0
+        """The numbers of the first batches of the present pass and step."""
+        self._has_stepped = False
+        """Whether a step has ended, and no iteration was entered since."""
+        self._step_is_usual = False
+        """Whether the present step shows how many batches a step has."""
+        self._step_batches = self._last_step_batches = 0
+        self._steps_on_batch = self._most_steps_on_batch = 0
+        self._lag = 0
+        self._knows_lag = self._reads_ahead = False
+        self._lead = 0
+        """The batches that the present pass has yielded before its first backward pass."""
+        self._fetches = self._usual_fetches = 0
+        """The batches since the last backward pass, and those between two backward passes of the first steps."""
+        self._fetches_late = False
+        """Whether a call has come between the last backward pass and the first fetch after it."""
+
+    @property
+    def ahead(self) -> int:
+        """The samples that the script has fetched beyond its last step, as far as is known."""
+        this = self.current
+        return len(self._waiting) * this.samples // this.handed if this and this.handed and self._reads_ahead else 0
+
+    # Unproven passes
+
+    def before_unproven_batch(self) -> None:
+        if not self._is_within_step():
+            ITERATIONS.pause()
+
+    def after_unproven_batch(self, this: ScriptPass, *, is_copy: bool) -> None:
+        """Let the iterations of a new pass be computed, and plan its first step in case the pass trains."""
+        self._unproven, self.gave_copy = this, is_copy
+        if is_copy:
+            this.copies.add(this.handed - 1)
+        if self._is_within_step():
+            return
+        if this.handed == 1:
+            this.first_plan = self._plan_first_step(this)
+            if this.first_plan.turn is Turn.IDLE:  # the buffers must be kept before the forward pass
+                self._planner.begin_step(this.first_plan)
+        self._entered = None
+        self._planner.begin_iteration(this.first_plan, this.first_plan.weight(0))
+
+    def _is_within_step(self) -> bool:
+        """Return whether the script only looks at another pass, in the middle of a step of its training pass."""
+        return self.current is not None and not self.current.inner.closed and not self._has_stepped
+
+    def _plan_first_step(self, this: ScriptPass) -> Plan:
+        if self._accumulation.backwards:  # the step has begun in the pass before
+            return Plan(Turn.IDLE if self._plan.turn is Turn.DRY else self._plan.turn, self._plan.position)
+        fits = this.length is None or this.length >= self._step_batches
+        return self._planner.plan(can_repeat=False, may_divide=fits and self._knows_lag, first=self._lead)
+
+    def joined(self, this: ScriptPass, *, holds_none: bool) -> None:
+        """Go on with the pass in whose first backward pass the script has joined.
+
+        holds_none: whether the script is known to work on the batch that it has fetched last.
+        """
+        this.first_plan = Plan(Turn.REAL, self._position.samples)
+        self._adopt(this)
+        if holds_none or self._loop.restored.by_script:  # a script that resumes may have read past many batches
+            self._lead = min(self._lead, 1 if holds_none else 2)
+        self._accumulation.backwards = 1
+
+    def _adopt(self, this: ScriptPass) -> None:
+        """Make a pass the training pass, at its first backward pass."""
+        continues_step = self._accumulation.backwards > 0
+        self.current, self._unproven, self._entered = this, None, None
+        self._position.begin_pass()
+        self._position.in_pass = this.left_out + this.samples
+        first = self._pass_began = self.handed
+        self.handed, self._lead = first + this.handed, this.handed
+        plan = self._plan = this.first_plan
+        weights = (0.0 if at in this.copies else plan.weight(at) for at in range(1, this.handed))
+        self._waiting = deque(_Batch(first + at, plan, weight) for at, weight in enumerate(weights, 1))
+        if not continues_step:
+            self._planned_at = self._step_began = first
+            self._planner.begin_step(plan)
+        self._step_is_usual = self._has_stepped = False
+        self._fetches = self._steps_on_batch = 0
+        if self._knows_lag:
+            this.inner.held_ahead = self._lag or int(self._reads_ahead)
+
+    def left_epoch(self) -> None:
+        """Note that a restarted script has left a trained epoch at its first batch."""
+        inner = self._loop.passes.current
+        assert inner is not None, "the epoch has had a pass"
+        if self.current is None or self.current.inner is not inner:
+            self._position.begin_pass()
+        self._position.in_pass = self._loop.epoch_samples
+        self.current = ScriptPass(inner, None, has_ended=True)
+        self._waiting.clear()
+        self._accumulation.backwards = 0
+        self._entered, self._unproven, self._has_stepped = None, None, True
+
+    # The batches of the training pass
+
+    def next_is_copy(self, *, can_copy: bool, prefers_copy: bool = False) -> bool:
+        """Plan the next batch of the training pass, and return whether it is a copy.
+
+        prefers_copy: whether it is best dry if it is a step of its own.
+        """
+        number = self.handed
+        if not self._fetches:
+            self._fetches_late = not ITERATIONS.awaits_call
+        self._fetches += 1
+        if self._entered is None or ITERATIONS.awaits_call:
+            ITERATIONS.pause()  # the loader's random numbers are no part of an iteration
+        if self._entered is None and self._has_stepped:
+            self._note_step_start(max(number - self._lag, self._pass_began))
+
+        knows_steps = self._knows_lag and (self._step_batches > 0 or not self._reads_ahead)
+        can_repeat = can_copy and knows_steps and not self._loop.driver.start_is_open
+        if self._begins_step(number):
+            is_dry = prefers_copy and can_repeat and self._step_batches == 1
+            self._plan, self._planned_at = DRY_STEP if is_dry else self._plan_step(can_repeat=can_repeat), number
+        weight = self._plan.weight(number - self._planned_at)
+        if not weight and self._fetches > self._usual_fetches + self._lag:
+            self._stop_repeating()
+            weight = 1.0
+        self._waiting.append(_Batch(number, self._plan, weight))
+        return not weight
+
+    def _begins_step(self, number: int) -> bool:
+        since = number - self._step_began
+        if not since:
+            return True
+        if not self._reads_ahead:
+            return False
+        return not since % self._step_batches if self._step_batches else self._has_stepped
+
+    def _plan_step(self, *, can_repeat: bool) -> Plan:
+        this = self.current
+        assert this is not None, "its batch is fetched"
+        # The weights of a step that the end of the pass cuts short would not add up.
+        fits = this.length is None or this.handed + self._step_batches <= this.length
+        end = self._loop.passes.end_of(this.inner) if this.length and this.inner.shape else 0
+        return self._planner.plan(end=end, can_repeat=can_repeat, may_divide=fits and can_repeat)
+
+    def _stop_repeating(self) -> None:
+        """Give real batches to a script that fetches on without a backward pass. It may skip the batch of the copy."""
+        self._plan = self._planner.plan(can_repeat=False, may_divide=False)
+        self._planner.begin_step(self._plan)
+        self._entered, self._step_is_usual = None, False
+
+    def after_batch(self, *, is_copy: bool) -> None:
+        """Note that the script gets the planned batch. A real one is replaced by a copy if no samples are left."""
+        this = self.current
+        assert this is not None, "its batch was fetched"
+        if is_copy and (batch := self._waiting[-1]).weight:
+            if batch.number == self._planned_at:
+                self._plan = DRY_STEP
+            self._waiting[-1] = _Batch(batch.number, self._plan, 0.0)
+        self.handed, self.gave_copy = self.handed + 1, is_copy
+        self._position.in_pass = this.left_out + this.samples
+        if self._entered is None:
+            self._enter(keeping=self._lag)
+        elif ITERATIONS.awaits_call:
+            self._planner.begin_iteration(self._entered.plan, self._entered.weight)
+
+    def no_batch(self) -> None:
+        """Take back the batch of `next_is_copy`, as the pass has none."""
+        self._waiting.pop()
+
+    def pass_ended(self) -> None:
+        """Note that the script has asked for a batch beyond the last. A wrapper then yields those that it holds."""
+        self._step_is_usual = False
+        if self._entered is None and self._lag and self._waiting:
+            self._enter(keeping=len(self._waiting) - 1)
+        elif self._entered is None:
+            ITERATIONS.pause()
+
+    def _enter(self, *, keeping: int) -> None:
+        """Begin the iteration of a waiting batch, after which so many wait on. Earlier ones were part of others."""
+        batch = None
+        while len(self._waiting) > keeping:
+            batch = self._waiting.popleft()
+        if batch is None:
+            return
+        if self._has_stepped:
+            self._note_step_start(batch.number)
+            self._has_stepped = False
+            self._planner.begin_step(batch.plan)
+        self._entered, self._steps_on_batch = batch, 0
+        self._planner.begin_iteration(batch.plan, batch.weight)
+
+    def _note_step_start(self, number: int) -> None:
+        """Note the first batch of a step, which also shows how many batches the step before has had."""
+        if number == self._step_began:
+            return
+        if self._step_is_usual:
+            batches = number - self._step_began
+            if batches == self._last_step_batches or not self._step_batches:
+                self._step_batches = batches
+            self._last_step_batches = batches
+        self._step_began, self._step_is_usual = number, self._knows_lag
+        self._reads_ahead |= self._knows_lag and number < self.handed - 1
+
+    # Calls, backward passes and steps
+
+    def before_first_call(self) -> None:
+        """Enter the next batch if the script has fetched it before its last backward pass."""
+        if self._entered is None and self._unproven_is_stale() and self.current is not None:
+            held = 0 if self.current.has_ended else self._lag
+            if len(self._waiting) > held:
+                self._enter(keeping=len(self._waiting) - 1)
+
+    def _unproven_is_stale(self) -> bool:
+        """Return False if the script's latest batch is from an unproven pass, on which it may be about to train."""
+        return self._unproven is None or self._fetches > 0 or self._is_within_step()
+
+    def before_backward(self) -> None:
+        if ITERATIONS.awaits_call:  # the script calls no module
+            self.before_first_call()
+        self._accumulation.before_backward()
+
+    def after_backward(self, calls: tuple[Site, ...]) -> None:
+        if self._unproven is not None and self._unproven.inner is self._loop.passes.current:
+            self._adopt(self._unproven)
+        elif self._fetches and not self._knows_lag:
+            self._measure_lag()
+        self._accumulation.after_backward(calls)
+        self._entered, self._unproven, self._fetches = None, None, 0
+
+    def _measure_lag(self) -> None:
+        """Compare the batches before the first backward pass of a pass with those before the next one."""
+        assert self.current is not None, "it has had a backward pass"
+        if self.current.has_ended:
+            return
+        is_late = self._fetches_late and self._lead > self._fetches
+        self._lag = max(0, self._lead - self._fetches - is_late)
+        self._usual_fetches, self._knows_lag = self._fetches, True
+        self._reads_ahead = bool(self._lag or is_late)
+        first_waiting = self.handed - self._fetches - self._lag - is_late + 1
+        self._waiting = deque(_Batch(number, self._plan, 1.0) for number in range(first_waiting, self.handed))
+        self.current.inner.held_ahead = self._lag + is_late
+
+    def step_ended(self) -> None:
+        this = self.current
+        is_last = this is None or this.has_ended or this.handed == this.length
+        batches = self.handed - self._step_began - (len(self._waiting) if self._reads_ahead else 0)
+        self._accumulation.step_ended(batches, is_usual=self._step_is_usual and not is_last)
+        self._has_stepped = True
+        self._steps_on_batch += 1
+        if not ITERATIONS.is_dry:
+            self._most_steps_on_batch = max(self._most_steps_on_batch, self._steps_on_batch)
+
+    def begin_next_step(self) -> None:
+        """End the iteration, unless the script makes several steps on each batch. Its next batch begins the next."""
+        if self._entered is None and self._steps_on_batch >= self._most_steps_on_batch:
+            ITERATIONS.pause()
+        elif self._entered is not None:  # the script has fetched its next batch between its backward pass and its step
+            self._note_step_start(self._entered.number)
+            self._reads_ahead, self._has_stepped, self._steps_on_batch = True, False, 0
+            self._planner.begin_step(self._entered.plan)
+
+    def node_finished(self) -> None:
+        """Make the batches dry that the script has fetched ahead, as the model is the run's final one."""
+        self._plan = DRY_STEP
+        self._waiting = deque(_Batch(batch.number, DRY_STEP, 0.0) for batch in self._waiting)
+        if self._entered is not None:
+            self._entered = _Batch(self._entered.number, DRY_STEP, 0.0)
+            self._planner.begin_iteration(DRY_STEP, 0.0)

@@ -1,0 +1,201 @@
+"""Give each training pass as many batches as on one machine: this node's part of the epoch, and copies in between."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+
+from adpsgd_node.auto.pace.batch_cadence import BatchCadence, ScriptPass
+from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.trainer.data.drawing import Drawing
+from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.data.pass_iterator import PassIterator
+from adpsgd_node.trainer.data.prefetching import trains
+from adpsgd_node.trainer.data.rest_order import RestOrder
+from adpsgd_node.trainer.data.shard import samples_in
+from adpsgd_node.trainer.dry.batch_copies import BatchCopies, with_rows
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loader import NO_BATCH, AssignedLoader, Batches, index_sampler
+
+
+class PacedBatches(Batches):
+    """The iterator of one pass of a plain loop over its training loader."""
+
+    def __init__(self, assigned: AssignedLoader, cadence: BatchCadence, planner: Planner, copies: BatchCopies) -> None:
+        """copies: keeps the loader's last real batch, also from pass to pass."""
+        super().__init__(assigned)
+        self._cadence, self._position, self._copies = cadence, planner.position, copies
+        self._pass: ScriptPass | None = None
+        self._stream_has_ended = self._had_short_batch = False
+
+    def script_pass(self, handed: int = 0) -> ScriptPass:
+        """Return the pass as the script sees it. handed: the batches that the script has taken before it joined."""
+        if self._pass is None:
+            assert self._drawing is not None, "the nodes share the pass"
+            inner, left_out = self._drawing.this, 0
+            length = None if inner.shape is not None and inner.shape.endless else length_of(self.loader)
+            if isinstance(inner.shape, RestOrder):
+                left_out = inner.shape.size - inner.shape.rest_size
+            self._pass = ScriptPass(inner, length, left_out)
+            for batch in range(handed):
+                self._count(sum(map(len, inner.batches[batch].spans)) if batch < len(inner.batches) else 0)
+        return self._pass
+
+    def _take(self) -> Any:
+        if self._batches is None:
+            self._begin()
+        if self._has_partner:
+            return self._along_with_partner()
+        if (drawing := self._drawing) is None:
+            return super()._take()
+        this, cadence = self.script_pass(), self._cadence
+        if this.has_ended or self._is_complete(this):
+            self._end(drawing, this)
+        if this is not cadence.current:
+            cadence.before_unproven_batch()
+            batch, is_copy = self._next_batch(drawing, this, wants_copy=False)
+            cadence.after_unproven_batch(this, is_copy=is_copy)
+            return batch
+        prefers_copy = self._lacks_short_batch(this) and self._epoch_is_not_last()
+        # A thread that the node cannot keep in step would take the copies at unknown moments.
+        wants_copy = cadence.next_is_copy(can_copy=self._copies.has_batch and trains(), prefers_copy=prefers_copy)
+        try:
+            # Without gradients, the script evaluates on its training data.
+            batch, is_copy = self._next_batch(drawing, this, wants_copy=wants_copy and torch.is_grad_enabled())
+        except StopIteration:
+            raise
+        except Exception:  # the script may go on with the next batch
+            self._count(0)
+            cadence.after_batch(is_copy=False)
+            raise
+        cadence.after_batch(is_copy=is_copy)
+        return batch
+
+    def _next_batch(self, drawing: Drawing, this: ScriptPass, *, wants_copy: bool) -> tuple[Any, bool]:
+        """Return the next batch, and whether it is a copy. A real one is not to be had at the run's end."""
+        loop = self._assigned.loop
+        batch = NO_BATCH if wants_copy else self._real_batch(drawing)
+        if is_copy := batch is NO_BATCH:
+            if not self._copies.has_batch or self._is_complete(this) or (self._stream_has_ended and not this.handed):
+                if this is self._cadence.current:
+                    self._cadence.no_batch()
+                self._end(drawing, this)
+            loop.between_batches()
+            batch = self._copy(is_short=self._lacks_short_batch(this))
+        else:
+            self._keep(batch)
+        self._count(0 if self._assigned.has_indices else self._assigned.samples_in(batch))
+        return batch, is_copy
+
+    def _real_batch(self, drawing: Drawing) -> Any:
+        inner = drawing.this
+        if self._stream_has_ended or (inner.shape is not None and drawing.draw(inner.taken) is None):
+            return NO_BATCH
+        if not self._assigned.loop.goes_on(drawing):
+            return NO_BATCH
+        with ITERATIONS.passing():
+            batch = self._load(drawing)
+        self._stream_has_ended = batch is NO_BATCH and inner.shape is None
+        return batch
+
+    def _count(self, samples: int) -> None:
+        """Count a batch. samples: its size, which matters only in a stream."""
+        this = self._pass
+        assert this is not None, "it has yielded that batch"
+        this.handed += 1
+        if (shape := this.inner.shape) is None:
+            this.samples += samples
+        elif this.length is None:
+            this.samples += shape.batch
+        else:
+            size = shape.size - this.left_out
+            this.samples = size if this.handed >= this.length else min(size, this.handed * shape.batch)
+
+    def _is_complete(self, this: ScriptPass) -> bool:
+        """Return whether the pass has had as many batches as on one machine."""
+        loop = self._assigned.loop
+        if this.inner.shape is not None:
+            return this.length is not None and this.handed >= this.length
+        if this is not self._cadence.current:
+            return self._stream_has_ended
+        # A stream's own length may be wrong, and is believed only where nothing else shows its end.
+        if this.length is not None and loop.nodes() > 1:
+            return this.handed >= this.length
+        run = loop.run()
+        is_over = self._stream_has_ended or (run.ended and not loop.driver.has_counter)
+        return is_over and self._position.samples >= run.progress
+
+    def _end(self, drawing: Drawing, this: ScriptPass) -> None:
+        """End the pass, and raise `StopIteration`."""
+        if not this.has_ended:
+            this.has_ended = True
+            if this is self._cadence.current:
+                self._cadence.pass_ended()
+            self._assigned.loop.end_pass(drawing.this)
+        raise self._ended()
+
+    def _along_with_partner(self) -> Any:
+        """Return the batch that belongs to the latest one of another loader, as in `zip`."""
+        leader = self._cadence.current
+        if self._cadence.gave_copy and self._copies.has_batch and leader is not None:
+            return self._copy(is_short=leader.handed == leader.length and not self._had_short_batch)
+        with ITERATIONS.passing():
+            batch = super()._take()
+        self._keep(batch)
+        return batch
+
+    # The short last batch of an epoch. A script may divide by the rows of its data set, so each pass has exactly one.
+
+    @functools.cached_property
+    def _rows(self) -> tuple[int, int]:
+        """This rank's rows in a usual batch, and in the last one of an epoch; the second is 0 if there is none."""
+        if not self._assigned.has_indices:
+            return 0, 0
+        order, ranks = self._assigned.order(), self._assigned.loop.rank.count
+        usual = getattr(index_sampler(self.loader), "batch_size", None) or 0
+        is_plain = order.batch == usual * ranks and not order.endless and order.length == -(-order.size // order.batch)
+        return (usual, -(-(order.size % order.batch) // ranks) % usual) if is_plain else (0, 0)
+
+    def _keep(self, batch: Any) -> None:
+        short = self._rows[1]
+        is_short = short > 0 and samples_in(batch) == short
+        self._had_short_batch |= is_short
+        if not (is_short and self._copies.has_batch):
+            self._copies.keep(batch)
+
+    def _copy(self, *, is_short: bool) -> Any:
+        batch = self._copies.copy()
+        usual, short = self._rows
+        return with_rows(batch, short, usual) if is_short and short else batch
+
+    def _lacks_short_batch(self, this: ScriptPass) -> bool:
+        return this.handed + 1 == this.length and not self._had_short_batch and self._rows[1] > 0
+
+    def _epoch_is_not_last(self) -> bool:
+        """Return whether other nodes, or this one in its next pass, can train the rows that a copy leaves."""
+        loop = self._assigned.loop
+        return loop.nodes() > 1 and self._position.samples + loop.steps.samples_at(1) < loop.run().target
+
+
+class SideBatches(PassIterator):
+    """The iterator of a loader that the script reads along with its training loader, and that no node shares."""
+
+    def __init__(self, loader: Any, batches: Iterator[Any], cadence: BatchCadence) -> None:
+        super().__init__(loader, batches)
+        self._cadence = cadence
+        self._copies = BatchCopies()
+        self._read_at = -1
+        """The training loader's batches at the last read."""
+
+    def _take(self) -> Any:
+        cadence = self._cadence
+        is_in_step, self._read_at = cadence.handed == self._read_at + 1, cadence.handed
+        if is_in_step and cadence.gave_copy and self._copies.has_batch and torch.is_grad_enabled():
+            return self._copies.copy()
+        with ITERATIONS.passing():
+            batch = super()._take()
+        self._copies.keep(batch)
+        return batch

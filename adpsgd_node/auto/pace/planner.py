@@ -1,0 +1,90 @@
+"""Plan each step of a plain loop: whether it is real, and which of its micro-batches are."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from adpsgd_node.auto.pace.accumulation import Accumulation
+from adpsgd_node.auto.pace.position import Position
+from adpsgd_node.core.loop.pace import Turn, choose_part, draw_weights
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.pacer import Pacer
+
+
+class Plan(NamedTuple):
+    """What a node does in one step."""
+
+    turn: Turn
+    position: float = 0.0
+    """The script's position before the step."""
+    weights: Sequence[float] = ()
+    """The weight of each micro-batch of a divided step; empty for a whole one."""
+
+    def weight(self, place: int) -> float:
+        """Return the weight of the step's iteration with this index."""
+        if self.turn is Turn.DRY:
+            return 0.0
+        return self.weights[place % len(self.weights)] if self.weights else 1.0
+
+
+DRY_STEP = Plan(Turn.DRY)
+
+
+class Planner:
+    """Plans the steps of one script. All its ranks make the same calls, and get the same plans."""
+
+    def __init__(self, loop: Loop, pacer: Pacer) -> None:
+        self.position = Position(loop.steps)
+        self.accumulation = Accumulation(loop)
+        self._loop = loop
+        self._pacer = pacer
+        self._dice = random.Random(loop.host.seed)
+
+    def plan(self, *, end: float = 0, can_repeat: bool = True, may_divide: bool = True, first: int = 0) -> Plan:
+        """Plan the step that begins at the present position.
+
+        end, can_repeat: see `Pacer.turn`.
+        first: the micro-batches at the step's start that must be real.
+        """
+        loop, position = self._loop, self.position.samples
+        turn = self._pacer.turn(position, end=end, can_repeat=can_repeat)
+        whole = loop.division.whole
+        if turn is not Turn.REAL or not whole or not may_divide:
+            return Plan(turn, position)
+        part = loop.on_all_ranks(lambda: self._part(position))
+        if part >= whole:
+            return Plan(turn, position)
+        return Plan(turn, position, draw_weights(part, whole, self._dice, first=first, needs_last=loop.rank.count > 1))
+
+    def _part(self, position: float) -> int:
+        loop, division = self._loop, self._loop.division
+        if not loop.stops_alone:  # with allreduce, all nodes must choose alike
+            return division.wanted()
+        target = loop.run().target
+        steps_left = (target - position) / loop.steps.samples_at(1) if target else math.inf
+        return choose_part(division.wanted(), division.whole, -self._pacer.behind(position), steps_left)
+
+    def begin_step(self, plan: Plan) -> None:
+        """Prepare the node for a step whose first iteration begins."""
+        loop, steps = self._loop, self._loop.steps
+        if plan.turn is Turn.DRY:
+            return
+        if plan.turn is Turn.IDLE:
+            loop.skip_step(catching_up=not steps.made)
+        whole = loop.division.whole
+        part = sum(map(bool, plan.weights)) if len(plan.weights) == whole else whole
+        if whole:
+            loop.division.next_step(part)
+        # Extra samples must not leave the run behind the script, which cannot make further steps. A script that
+        # divides its steps takes larger parts instead.
+        least = plan.position + steps.samples_at(1)
+        if part < whole:
+            least = min(least, loop.run().progress - loop.run().unearned)
+        steps.least = int(least)
+
+    def begin_iteration(self, plan: Plan, weight: float) -> None:
+        ITERATIONS.begin(weight, remembers=self._pacer.remembers or bool(plan.weights))

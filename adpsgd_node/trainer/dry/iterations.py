@@ -1,0 +1,307 @@
+"""Keep the state of a script's present iteration, and compute, repeat or leave out what the script calls in it.
+
+An *iteration* is the script's work on one batch, up to the next batch. Its *weight* is 0 if it is dry. A real iteration
+has the weight 1, or more if it stands for the dry micro-batches of a divided step. A step is dry if it has had no real
+backward pass. Between iterations, and before `start`, everything runs as under plain Python.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from adpsgd_node.trainer.dry.calls import Call, Calls, Site
+from adpsgd_node.trainer.dry.generators import Generators
+from adpsgd_node.trainer.dry.gradients import Grad, LeafGradients, StandIns, other_leaves, true_gradients
+from adpsgd_node.trainer.weighted_backward import backward_with
+
+MAX_KNOWN_BACKWARDS = 64
+"""Most kinds of backward pass for which it is remembered that they reach only parameters."""
+
+
+class Listener(Protocol):
+    """Finds the iterations of a plain loop from what the script does."""
+
+    def before_first_call(self) -> None:
+        """Note the first call with gradients after a backward pass or a step."""
+
+    def before_backward(self) -> None: ...
+
+    def after_backward(self, calls: tuple[Site, ...]) -> None:
+        """calls: those with gradients since the backward pass before."""
+
+    def step_was_skipped(self) -> None:
+        """Note that a `GradScaler` has skipped a step, as its gradients were not finite."""
+
+
+class Iterations:
+    """The iterations of the script in this process."""
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self.is_passing = True
+        """Whether calls are not intercepted: before `start`, and inside an intercepted call."""
+        self.is_dry = False
+        self.weight = 1.0
+        self.backward_weight = 1.0
+        """The weight of the latest backward pass, after which the next iteration may have begun."""
+        self.listener: Listener | None = None
+        self.awaits_call = False
+        """Whether no call with gradients has followed the last backward pass or step."""
+        self.optimizer_steps = 0
+        """The steps of the run's single optimizers so far, dry ones included."""
+        self.watch_losses: Callable[[bool], None] = lambda _: None
+        """Makes torch's loss functions report their calls, or not; see `patches`."""
+        self.calls: Calls
+        self._model: nn.Module
+        self._generators: Generators
+        self._stand_ins: StandIns
+        self._optimizers: Sequence[Optimizer] = ()
+        self._trained: set[int] = set()
+        self._thread = 0
+        self._repeats_calls = True
+        self._remembers = self._has_computed = False
+        """Whether the present real iteration is remembered, and whether it has freed what the last one has left."""
+        self._has_real_backward = self._has_dry_backward = self._has_stepped = False
+        """These describe the present step, and stay as they are after it until the next one begins."""
+        self._is_in_backward = False
+        self._steps_at_backward = 0
+        self._leaf_gradients = LeafGradients()
+        self._sites: list[Site] = []
+        self._plain_backwards: set[tuple[Site, ...]] = set()
+        self._norms: dict[tuple[Site, int], Tensor | None] = {}
+        self._clippings = 0
+        os.register_at_fork(after_in_child=self._forked)
+
+    def start(self, model: nn.Module, optimizers: Sequence[Optimizer], *, repeats_calls: bool = True) -> None:
+        """Begin to follow the training of a model in this thread. repeats_calls: False computes each call."""
+        self.stop()
+        self._model, self._optimizers, self._repeats_calls = model, optimizers, repeats_calls
+        self._thread = threading.get_ident()
+        self._generators = Generators({parameter.device for parameter in model.parameters() if not parameter.is_meta})
+        self._stand_ins = StandIns(optimizers)
+        self._trained = set()
+        self._note_parameters()
+        self.calls = Calls(self._trained, self._generators)
+        self.calls.intercept = self.passing
+        self.is_on, self.is_passing = True, False
+
+    def stop(self) -> None:
+        """Let everything run as under plain Python, and free what is remembered."""
+        if not self.is_on:
+            return
+        self.pause()
+        self._stand_ins.free()
+        self._leaf_gradients.free()
+        self.backward_weight = 1.0
+        self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
+        self._has_real_backward = self._has_dry_backward = self._has_stepped = False
+        self._sites, self._plain_backwards, self._norms = [], set(), {}
+        del self.calls, self._model, self._stand_ins
+
+    def _forked(self) -> None:
+        self.is_on, self.is_passing, self.is_dry, self.weight = False, True, False, 1.0
+
+    def _note_parameters(self) -> None:
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        self._trained.update(id(parameter) for group in groups for parameter in group["params"])
+
+    # Iterations
+
+    def begin(self, weight: float, *, remembers: bool = True) -> None:
+        """End the present iteration, and begin one with this weight.
+
+        remembers: whether a dry iteration may follow. Otherwise a real one keeps nothing.
+        """
+        self.pause()
+        self.weight, self.is_dry = weight, not weight
+        self._remembers = remembers
+        if self.is_dry and self._generators.can_rewind:
+            self._generators.rewind()
+        elif self.is_dry or remembers:
+            self._generators.record()
+        else:
+            self._generators.can_rewind = False
+
+    def pause(self) -> None:
+        """End the present iteration. What the script calls until the next one is computed."""
+        self._generators.end()
+        self.calls.begin_iteration()
+        self.watch_losses(False)
+        self.weight, self.is_dry, self._remembers, self._has_computed = 1.0, False, False, False
+
+    @contextlib.contextmanager
+    def passing(self) -> Iterator[None]:
+        """Intercept no call in a block, such as those of a data set's transforms."""
+        was_passing, self.is_passing = self.is_passing, True
+        try:
+            yield
+        finally:
+            self.is_passing = was_passing or not self.is_on
+
+    # Calls
+
+    def call(self, site: Site, call: Call) -> Any:
+        """Compute or repeat an outermost call."""
+        if threading.get_ident() != self._thread or torch._C._are_functorch_transforms_active():
+            return call.function(*call.given, **call.named)
+        has_gradients = torch.is_grad_enabled()
+        site = (*site, has_gradients)
+        if has_gradients and call.module is not None:
+            if self.awaits_call:
+                self.awaits_call = False
+                if self.listener is not None:
+                    self.listener.before_first_call()
+            if len(self._sites) < MAX_KNOWN_BACKWARDS:
+                self._sites.append(site)
+        calls, self.is_passing = self.calls, True
+        self.watch_losses(False)
+        try:
+            if self.is_dry:
+                return calls.dry(site, call, repeats=self._repeats_calls)
+            if (has_gradients or self._remembers) and not self._has_computed:
+                self._begin_to_compute()
+            return calls.real(site, call, remembers=self._remembers and self._repeats_calls)
+        finally:
+            self.is_passing = not self.is_on
+            if calls.has_large_output and self.is_on and (self.is_dry or self._remembers):
+                self.watch_losses(True)
+
+    def compiled_call(self, site: Site, function: Callable[..., Any], given: Any, named: Any, name: str) -> Any:
+        """Compute or repeat the call of a compiled function, which may call any part of the model."""
+        return self.call(site, Call(function, given, named, self._model, name))
+
+    def grad(self, site: Site, grad: Grad, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Compute or repeat a call of `autograd.grad`."""
+        if self.is_dry and len(given) <= 3:
+            grad = functools.partial(true_gradients, grad, list(self.calls.repeated))
+        return self.call(site, Call(grad, given, named, None, "torch.autograd.grad"))
+
+    def _begin_to_compute(self) -> None:
+        """Free what the last real iteration has left, before this one takes its memory."""
+        self._has_computed = True
+        self.calls.forget()
+        self._stand_ins.free()
+
+    # Backward passes
+
+    def backward(self, backward: Callable[..., None], grad: Grad, tensors: Any, *given: Any, **named: Any) -> None:
+        """Run a backward pass with the iteration's weight, or leave it out. backward, grad: torch's own functions."""
+        # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
+        if self._is_in_backward or threading.get_ident() != self._thread:
+            backward(tensors, *given, **named)
+            return
+        if self.listener is not None:
+            self.listener.before_backward()
+        if self._has_stepped:
+            self._has_real_backward = self._has_dry_backward = self._has_stepped = False
+            self._clippings = 0
+            self._leaf_gradients.free()
+        self.backward_weight, self._steps_at_backward = self.weight, self.optimizer_steps
+        sites, self._sites = tuple(self._sites), []
+        self.watch_losses(False)
+        self.calls.events += 1
+        was_passing, self.is_passing, self._is_in_backward = self.is_passing, True, True
+        try:
+            if self.is_dry:
+                self._leave_out_backward(grad, sites, tensors, given[0] if given else named.get("grad_tensors"))
+            else:
+                self._stand_ins.remove()
+                self._has_real_backward = True
+                if self.weight == 1:
+                    backward(tensors, *given, **named)
+                else:
+                    backward_with(self.weight, self._optimizers, backward, tensors, *given, **named)
+                self.calls.after_backward()
+        finally:
+            self.is_passing, self._is_in_backward = was_passing, False
+        self.awaits_call = True
+        if self.listener is not None:
+            self.listener.after_backward(sites)
+
+    def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, gradients: Any) -> None:
+        self._has_dry_backward = True
+        if not self._has_real_backward:
+            self._stand_ins.give()
+        is_unusual = self.calls.has_unusual_call
+        if sites in self._plain_backwards and not is_unusual:
+            return
+        self._note_parameters()
+        repeated = list(self.calls.repeated)
+        # An unusual call may be that of another model, such as a probe, which must get its gradients.
+        if leaves := other_leaves(tensors, repeated, self._trained if is_unusual else None):
+
+            def compute() -> tuple[Any, ...]:
+                with self.passing():
+                    return true_gradients(grad, repeated, tensors, leaves, gradients, allow_unused=True)
+
+            self._leaf_gradients.give(leaves, compute)
+        elif not is_unusual and len(self._plain_backwards) < MAX_KNOWN_BACKWARDS:
+            self._plain_backwards.add(sites)
+
+    # Steps
+
+    @property
+    def step_is_dry(self) -> bool:
+        """Whether the present step has had no real backward pass."""
+        if self._has_stepped:  # the step's backward pass is yet to come, as in a closure
+            return self.is_dry
+        return not self._has_real_backward and (self._has_dry_backward or self.is_dry)
+
+    def before_optimizer(self, *, is_dry: bool) -> None:
+        """Note that one of the run's optimizers begins its step."""
+        self.calls.events += 1
+        self.optimizer_steps += 1
+        if not is_dry:
+            self._stand_ins.remove()
+
+    def after_optimizer(self, optimizer: Optimizer, *, is_dry: bool) -> None:
+        if self._remembers and not is_dry:
+            self._stand_ins.keep(optimizer)
+
+    def step_ended(self) -> None:
+        """Note the end of a round of optimizer steps."""
+        self._has_stepped = self.awaits_call = True
+        self._sites = []
+        self.calls.step_ended()
+
+    def scale_was_updated(self) -> None:
+        """Note that a `GradScaler` has updated its scale. If no step has followed the backward pass, it was skipped."""
+        if self.optimizer_steps == self._steps_at_backward and not self._has_stepped:
+            self.step_ended()
+            if self.listener is not None:
+                self.listener.step_was_skipped()
+
+    def is_dry_step_of(self, optimizer: Any) -> bool:
+        """Return whether an optimizer, or a wrapper of it, is the run's and is about to make a dry step."""
+        if not (self.is_on and self.step_is_dry):
+            return False
+        return any(optimizer.param_groups is own.param_groups for own in self._optimizers)
+
+    def other_model_trains(self) -> None:
+        """Note an optimizer outside the run. Its training must get everything computed."""
+        self.pause()
+        self._has_dry_backward = False
+
+    def clip(self, site: Site, clip: Callable[[], Any]) -> Any:
+        """Clip gradients, or in a dry step return the norm that this call has returned in the last real one."""
+        self._clippings += 1
+        key = site, self._clippings
+        if self.step_is_dry and key in self._norms:
+            return None if (norm := self._norms[key]) is None else norm.clone()
+        norm = clip()
+        if len(self._norms) < MAX_KNOWN_BACKWARDS or key in self._norms:
+            self._norms[key] = None if norm is None else norm.detach().clone()
+        return norm
+
+
+ITERATIONS = Iterations()
+"""The iterations of this process, to which all patches report."""

@@ -1,0 +1,176 @@
+"""Make torch report the calls that a dry iteration repeats or leaves out.
+
+Only classes and modules of torch are patched, and no object of the script. So nothing of this package gets into a
+pickle or a deep copy. torch.compile takes `is_dynamo_compiling()` for a constant, and traces only the original call.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+from torch._C._dynamo import eval_frame
+from torch.compiler import is_dynamo_compiling
+
+from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.dry.calls import Call, Site
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+
+LOSSES = ("cross_entropy", "nll_loss", "mse_loss", "l1_loss", "smooth_l1_loss", "binary_cross_entropy_with_logits")
+"""The functions of `torch.nn.functional` whose calls are repeated after a large output. After a small one, computing
+them takes no longer."""
+_LOSS_MODULES = nn.modules.loss.__name__
+
+disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
+"""The public function does the same, but imports the compiler at once, which takes seconds."""
+
+
+@functools.cache
+def install() -> None:
+    """Patch torch, once. Before `ITERATIONS.start`, each patch only passes its call on."""
+    _patch_modules()
+    _patch_compile()
+    _patch_autograd()
+    _patch_scaler()
+    _patch_clipping()
+    ITERATIONS.watch_losses = _LossFunctions().watch
+
+
+def _site_of(called: object) -> Site:
+    """Return what identifies the call of a patch that has called this function."""
+    caller = sys._getframe(2)
+    return id(called), id(caller.f_code), caller.f_lasti
+
+
+def _not_traced(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep torch.compile from taking a function for one of the script's. What that function calls is compiled."""
+    actions = eval_frame._FrameAction
+    eval_frame.set_code_exec_strategy(function.__code__, eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT))
+    return function
+
+
+def _patch_modules() -> None:
+    call = nn.Module.__call__
+
+    @Patch.DRY_CALLS.over(nn.Module, "__call__")
+    @_not_traced
+    def called(self: nn.Module, /, *given: Any, **named: Any) -> Any:
+        # A loss module of torch only calls its function, and a script may create a new one in each iteration.
+        if ITERATIONS.is_passing or is_dynamo_compiling() or type(self).__module__ == _LOSS_MODULES:
+            return call(self, *given, **named)
+        site = (*_site_of(self), self.training)
+        return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
+
+
+def _patch_compile() -> None:
+    compile_function: Callable[..., Any] = torch.compile
+
+    @Patch.DRY_CALLS.over(torch, "compile")
+    def compiling(model: Any = None, **options: Any) -> Any:
+        compiled = compile_function(model, **options)
+        if model is None or compiled is model or isinstance(compiled, nn.Module | type):
+            return compiled
+        name = getattr(model, "__name__", type(model).__name__)
+
+        @functools.wraps(compiled)
+        @_not_traced
+        def called(*given: Any, **named: Any) -> Any:
+            if ITERATIONS.is_passing or is_dynamo_compiling():
+                return compiled(*given, **named)
+            return ITERATIONS.compiled_call(_site_of(compiled), compiled, given, named, name)
+
+        return called
+
+
+def _patch_autograd() -> None:
+    backward, grad = torch.autograd.backward, torch.autograd.grad
+
+    @Patch.DRY_BACKWARD.over(torch.autograd, "backward")
+    @disable_dynamo
+    def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
+        if ITERATIONS.is_on:
+            ITERATIONS.backward(backward, grad, tensors, *given, **named)
+        else:
+            backward(tensors, *given, **named)
+
+    @Patch.DRY_BACKWARD.over(torch.autograd, "grad")
+    @_not_traced
+    def differentiated(*given: Any, **named: Any) -> Any:
+        if ITERATIONS.is_passing or is_dynamo_compiling():
+            return grad(*given, **named)
+        return ITERATIONS.grad(_site_of(grad), grad, given, named)
+
+
+def _patch_scaler() -> None:
+    """Let a dry step reach the optimizer without a check for infinities, and leave the scale as it is."""
+    kind = torch.amp.GradScaler
+    unscale, step, update = kind.unscale_, kind.step, kind.update
+    is_dry_step_of = disable_dynamo(lambda optimizer: ITERATIONS.is_dry_step_of(optimizer))
+
+    @Patch.DRY_SCALER.over(kind, "unscale_")
+    @disable_dynamo
+    def unscaled(scaler: Any, optimizer: Any) -> None:
+        if not ITERATIONS.is_dry_step_of(optimizer):
+            unscale(scaler, optimizer)
+
+    @Patch.DRY_SCALER.over(kind, "step")
+    @_not_traced
+    def stepped(scaler: Any, optimizer: Any, *given: Any, **named: Any) -> Any:
+        if is_dry_step_of(optimizer):
+            return optimizer.step(*given, **named)
+        return step(scaler, optimizer, *given, **named)
+
+    @Patch.DRY_SCALER.over(kind, "update")
+    @disable_dynamo
+    def updated(scaler: Any, new_scale: Any = None) -> None:
+        if not (ITERATIONS.is_on and scaler.is_enabled()) or new_scale is not None:
+            update(scaler, new_scale)
+        elif scaler._per_optimizer_states:  # only a real step has checked its gradients
+            update(scaler, new_scale)
+            ITERATIONS.scale_was_updated()
+
+
+def _patch_clipping() -> None:
+    for name in ("clip_grad_norm_", "clip_grad_value_"):
+        _patch_clipping_function(name)
+        Patch.DRY_CLIPPING.put(nn.utils.clip_grad, name, getattr(nn.utils, name))
+
+
+def _patch_clipping_function(name: str) -> None:
+    clip = getattr(nn.utils, name)
+
+    @Patch.DRY_CLIPPING.over(nn.utils, name)
+    @_not_traced
+    def clipped(*given: Any, **named: Any) -> Any:
+        if is_dynamo_compiling() or not ITERATIONS.is_on:
+            return clip(*given, **named)
+        return ITERATIONS.clip(_site_of(clip), functools.partial(clip, *given, **named))
+
+
+class _LossFunctions:
+    """Patches the `LOSSES` only between a large output and the next event. TorchScript could not compile a patch."""
+
+    def __init__(self) -> None:
+        self._patches = {name: _loss_patch(getattr(nn.functional, name)) for name in LOSSES}
+        self._undo: list[Callable[[], None]] = []
+
+    def watch(self, is_on: bool) -> None:
+        while self._undo:
+            self._undo.pop()()
+        if is_on:
+            self._undo = [Patch.DRY_LOSSES.put(nn.functional, name, patch) for name, patch in self._patches.items()]
+
+
+def _loss_patch(loss: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(loss)
+    @_not_traced
+    def called(*given: Any, **named: Any) -> Any:
+        if ITERATIONS.is_passing or is_dynamo_compiling():
+            return loss(*given, **named)
+        return ITERATIONS.call(_site_of(loss), Call(loss, given, named, None, loss.__name__))
+
+    return called

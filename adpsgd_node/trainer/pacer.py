@@ -1,0 +1,54 @@
+"""Decide for all ranks of a node whether a step is real or dry, from the script's position and the run's progress."""
+
+from __future__ import annotations
+
+import random
+
+from adpsgd_node.config import auto_options
+from adpsgd_node.core.loop.pace import Turn, choose_turn
+from adpsgd_node.trainer.dry import patches
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+
+
+class Pacer:
+    """Paces one script that makes all its iterations. Positions are in samples, like the run's progress."""
+
+    def __init__(self, loop: Loop) -> None:
+        """Create it before the script's first training pass begins."""
+        self._loop = loop
+        self._dice = random.Random()
+        self.remembers = True
+        """Whether a real iteration is to be remembered. A node that trains alone has no dry steps."""
+        patches.install()
+        training = loop.training
+        ITERATIONS.start(training.model, training.optimizers, repeats_calls=not auto_options().compute_calls)
+        loop.make_all_iterations()
+
+    def behind(self, position: float) -> float:
+        """Return the steps by which a position is behind the run; negative if it is ahead. Only rank 0 knows that."""
+        run, steps = self._loop.run(), self._loop.steps
+        # Extra samples that the nodes still owe will hold the run back, so the script must not pass them.
+        return (run.progress - run.unearned - position) * steps.scale / steps.usual_samples()
+
+    def turn(self, position: float, *, end: float = 0, can_repeat: bool = True) -> Turn:
+        """Return what the node does in the step that begins at a position. All ranks must call this.
+
+        end: the position at the end of the present epoch; 0 if there is none. The nodes wait for each other there, so
+            a script has no real step left once the run has trained that epoch.
+        can_repeat: whether the step may be dry.
+        """
+        loop = self._loop
+
+        def choose() -> int:
+            run = loop.run()
+            if run.ended:
+                return Turn.DRY
+            # With allreduce, all nodes must choose alike.
+            is_spread = loop.stops_alone and not 0 < end <= run.progress
+            draw = self._dice.random() if is_spread else 1.0
+            return choose_turn(self.behind(position), loop.nodes(), draw, can_repeat=can_repeat)
+
+        turn = Turn(loop.on_all_ranks(choose))
+        self.remembers = turn is not Turn.REAL or loop.nodes() > 1
+        return Turn.IDLE if turn is Turn.DRY and not can_repeat else turn
