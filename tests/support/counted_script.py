@@ -1,4 +1,4 @@
-"""Run a script's source with its counters rewritten, on a node in the test's own process."""
+"""Run a script's source as a plain loop under `--auto`, on a node in the test's own process."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from adpsgd_node.auto.counters import advice, hooks, repeat, rewriting, site
-from adpsgd_node.auto.counters.epochs import place_of_reading
-from adpsgd_node.auto.counters.following import CounterDriver
-from adpsgd_node.auto.means import hooks as mean_hooks
-from adpsgd_node.auto.means.share import Shares
+from adpsgd_node.auto.loops import driver, hooks, rewriting, script_state
+from adpsgd_node.auto.loops.driver import PlainDriver
+from adpsgd_node.auto.loops.stack import place_of_reading
+from adpsgd_node.auto.pace.paced_batches import PacedBatches
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.resume.epochs import view
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.source import frames, loop_code, scope
+from adpsgd_node.trainer.dry.batch_copies import BatchCopies
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loader import AssignedLoader
 from adpsgd_node.trainer.node import final_result, loop_of
 from support.assigning_daemon import Script, scripts
 
@@ -38,8 +40,9 @@ class CountedScript:
         self.noted_after_finish: list[Any] = []
         self.warnings: list[str] = []
         self.said: list[str] = []
-        patch.setattr(advice, "warn", lambda text, options=(): self.warnings.append(" ".join((text, *options))))
-        patch.setattr(advice, "say", self.said.append)
+        self.driver: PlainDriver | None = None
+        patch.setattr(driver, "warn", lambda text, options=(): self.warnings.append(" ".join((text, *options))))
+        patch.setattr(driver, "say", self.said.append)
 
     @property
     def steps(self) -> int:
@@ -55,7 +58,7 @@ class CountedScript:
         return self.script.header.script_target
 
     def run(
-        self, source: str, *, others: float = 1, counter: tuple[str, ...] = (), samples: int = 0, **run: Any
+        self, source: str, *, others: float = 1, samples: int = 0, **run: Any
     ) -> dict:
         """Run the source, and return its variables.
 
@@ -65,8 +68,10 @@ class CountedScript:
         """
         source = textwrap.dedent(source).lstrip()
         self._path.write_text(source)
-        self._patch.setenv(AUTO_VARIABLE, AutoOptions(counter=counter, replay_epochs=self.replays).encode())
+        self._patch.setenv(AUTO_VARIABLE, AutoOptions(replay_epochs=self.replays).encode())
         code = rewriting.rewritten(source.encode(), str(self._path), "__main__") or compile(source, self._path, "exec")
+        if self.driver is not None:
+            self.driver.release()
         script = self.script
         script.others, self._node = others, script.join(place=DataParallelRank(0, 2 if others else 1), **run)
         loop = loop_of(self._node)
@@ -77,18 +82,25 @@ class CountedScript:
                 reading[:] = place_of_reading()[1:]
             return torch.tensor(batch)
 
-        loader = (
-            self._node.loader(DataLoader(range(samples), collate_fn=collate, **self.loader_options))
-            if samples
-            else loop.count_by_steps()
-        )
-        self._patch.setattr(mean_hooks, "shares", Shares(loop, loader) if samples else None)
-        loop.drive_by(CounterDriver(loop, reading, lambda _: None))
+        self.driver = loop.drive_by(PlainDriver(loop, has_loader=samples > 0))
+        loader = self._paced_loader(range(samples), collate) if samples else loop.count_by_steps()
+        self.driver.begin(reading)
         variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self.note}
         variables |= {"train": self.train, "backward": lambda: script.backward([0]), "update": script.step}
         variables["script"] = script
         run_code(code, variables)
         return variables
+
+    def _paced_loader(self, data: Any, collate: Any) -> DataLoader:
+        plain_driver, copies = self.driver, BatchCopies()
+
+        class Loader(DataLoader):
+            def __iter__(self) -> PacedBatches:
+                return PacedBatches(assigned, plain_driver.cadence, plain_driver.planner, copies)
+
+        loader = Loader(data, collate_fn=collate, **self.loader_options)
+        assigned = AssignedLoader(loader, loop_of(self._node), DataLoader.__iter__)
+        return loader
 
     def train(self) -> None:
         self.script.backward([0])
@@ -109,17 +121,19 @@ run_code = eval(compile("lambda code, variables: exec(code, variables)", _RUNNER
 
 
 def counted_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[CountedScript]:
-    """As a fixture: yield a script, and forget its counters afterwards."""
+    """As a fixture: yield a script, and forget its loops afterwards."""
     monkeypatch.setattr(frames, "_RUNNER", _RUNNER)
     # The lists in which these helpers note the steps are no data of the script.
     monkeypatch.setattr(loop_code, "is_installed", lambda path: not path.startswith(str(tmp_path)))
     monkeypatch.setattr(view, "UNREAD", (*view.UNREAD, "support"))
-    monkeypatch.setattr(site.SCRIPT, "driver", None)
+    monkeypatch.setattr(script_state.SCRIPT, "driver", None)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
     monkeypatch.setattr(hooks, "is_loader", lambda thing: isinstance(thing, DataLoader))
     with scripts(monkeypatch) as script:
-        yield CountedScript(script, monkeypatch, tmp_path)
-    for table in (site.SITES, site.SCRIPT.sites, rewriting.SOURCES, hooks.reads, repeat.REPEATED):
+        yield (counted := CountedScript(script, monkeypatch, tmp_path))
+    if counted.driver is not None:
+        counted.driver.release()
+    ITERATIONS.stop()
+    for table in (script_state.SCRIPT.rounds, rewriting.SOURCES, script_state.TRAINING_LOOPS):
         table.clear()
-    site.TRAINING_LOOPS.clear()
     scope.AROUND_TRAINING.clear()

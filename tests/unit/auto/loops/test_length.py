@@ -1,6 +1,8 @@
-"""A script's counter shows the run's step, misses no value that the script waits for, and ends with the run's model."""
+"""A plain loop makes all its iterations, gives the run its length, and ends with the run's model."""
 
 from __future__ import annotations
+
+from collections import Counter
 
 import pytest
 
@@ -96,7 +98,7 @@ def test_two_nodes_share_the_steps_and_each_sees_all_that_it_waits_for(counted: 
     counted.run(source)
     assert (counted.noted, counted.noted_after_finish) == ([50, 100, 150, 200], [200])
     assert counted.target == 200
-    assert 99 <= counted.steps <= 102
+    assert 99 <= counted.steps <= 104
     assert not counted.warnings
 
 
@@ -111,34 +113,22 @@ def test_one_node_makes_the_steps_of_one_machine(counted: CountedScript, source:
     assert (counted.steps, counted.script.no_op_steps, counted.target) == (200, 0, 200)
 
 
-def test_a_script_that_saves_before_its_last_step_saves_the_runs_model_on_one_node_too(counted: CountedScript) -> None:
-    counted.run("for n in range(101):\n    if n % 50 == 0: note(n)\n    train()", others=0)
-    assert (counted.noted_after_finish, counted.steps) == ([100], 100)
+def test_a_script_that_saves_before_its_last_step_saves_the_runs_model(counted: CountedScript) -> None:
+    counted.run("for n in range(101):\n    if n % 50 == 0: note(n)\n    train()")
+    assert counted.noted_after_finish == [100]
 
 
-def test_a_late_node_trains_only_at_the_runs_step_and_evaluates_once(counted: CountedScript) -> None:
+def test_a_late_node_makes_each_step_but_trains_only_near_the_runs(counted: CountedScript) -> None:
     source = """
         for n in range(1000):
             optimizer.param_groups[0]["lr"] = 1000.0 - n
-            if n % 100 == 0 or n == 234: note(n)
+            note(n)
             train()
         """
     counted.run(source, before=750)
-    assert counted.noted == [0, 234, 700, 800, 900]
-    assert counted.script.rates[0] == 250
+    assert counted.noted == list(range(1000))
+    assert 250 <= counted.script.rates[0] <= 255
     assert not counted.warnings
-
-
-def test_a_late_node_knows_the_tests_of_called_functions_before_its_first_jump(counted: CountedScript) -> None:
-    source = """
-        def note_if_due(n):
-            if n % 100 == 0 or n == 234: note(n)
-        for n in range(1000):
-            note_if_due(n)
-            train()
-        """
-    counted.run(source, before=750)
-    assert counted.noted == [0, 234, 700, 800, 900]
 
 
 @pytest.mark.parametrize(
@@ -165,65 +155,24 @@ def test_a_scheduler_that_is_called_every_so_many_steps_counts_each_call_once(co
     assert list(dict.fromkeys(counted.script.rates)) == [0.1, 0.05, 0.025, 0.0125][before // 100 :]
 
 
-def test_a_late_node_warns_of_more_such_branches_than_it_visits(counted: CountedScript) -> None:
-    counted.run("x = 1\nfor n in range(20020):\n    train()\n    if n % 10 == 0: x *= 0.5", before=20000)
-    assert "changes its state every 10 steps" in counted.warnings[0]
+@pytest.mark.parametrize("period", [2, 3, 5])
+def test_work_in_every_few_steps_gets_its_share_of_the_real_ones(counted: CountedScript, period: int) -> None:
+    source = f"for n in range(1, 901):\n    optimizer.param_groups[0]['lr'] = 1e-3 * (1 + n % {period})\n    train()"
+    counted.run(source, others=period - 1)
+    shares = [count / counted.steps for count in Counter(counted.script.rates).values()]
+    assert shares == pytest.approx([1 / period] * period, abs=0.15)
 
 
-def test_a_short_period_keeps_its_proportion_among_the_nodes_own_steps(counted: CountedScript) -> None:
-    counted.run("for n in range(300):\n    train()\n    note(n % 5 == 0)", others=2)
-    assert len(counted.noted) < 120
-    assert counted.noted == [number % 5 == 0 for number in range(len(counted.noted))]
-
-
-def test_other_counters_stay_the_nodes_own(counted: CountedScript) -> None:
-    source = """
-        count = window = 0
-        for n in range(200):
-            train()
-            count += 1
-            window += 1
-            if window == 20:
-                window = 0
-        """
-    assert counted.run(source)["count"] == counted.steps + counted.script.no_op_steps
-    assert counted.described_loop.split(" counter ")[1].split()[::2] == ["n"]
-
-
-@pytest.mark.parametrize(
-    ("line", "what"),
-    [
-        ("note(total / (n + 1))", "divides a sum by it"),
-        ("if n % 20 == 0: note(total / 20)", "divides a sum by its period"),
-        ("note(1 - 0.9 ** n)", "takes it as an exponent"),
-        ("bias = 1 - 0.9 ** n; print(bias); note(bias)", "takes it as an exponent"),
-        ("losses[n] = 1", "stores a value at that index"),
-    ],
-)
-def test_a_line_that_takes_the_counter_for_the_nodes_steps_is_named(counted: CountedScript, line, what) -> None:
-    counted.run(f"total, losses = 0.0, {{}}\nfor n in range(50):\n    train()\n    total += 0.5\n    {line}")
-    (warning,) = counted.warnings
-    assert f"`{line}`" in warning
-    assert f"train.py:5) {what}" in warning
-    assert warning.endswith("--counter none")
-
-
-@pytest.mark.parametrize("line", ["print(1 - 0.9 ** n)", "x = 2 / (1 - 0.9 ** (n + 1)); note(f'{x}'); note({'x': x})"])
-def test_an_exponent_that_is_only_printed_gets_no_warning(counted: CountedScript, line: str) -> None:
-    counted.run(f"for n in range(50):\n    train()\n    {line}")
-    assert counted.steps < 30
-    assert not counted.warnings
-
-
-def test_a_typed_target_before_the_loops_end_leads_to_the_last_value(counted: CountedScript) -> None:
-    counted.run("for n in range(10**12):\n    train()\n    if n == 10**12 - 1: note(n)", target=100)
-    assert (counted.noted_after_finish, counted.steps) == ([10**12 - 1], 50)
+def test_after_a_typed_target_the_rest_of_the_loop_is_dry(counted: CountedScript) -> None:
+    counted.run("for n in range(300):\n    train()\n    if n == 299: note(n)", target=100)
+    assert (counted.noted_after_finish, counted.warnings) == ([299], [])
+    assert counted.steps == pytest.approx(50, abs=1)
 
 
 def test_a_loop_without_an_end_is_ended_after_the_target(counted: CountedScript) -> None:
     with pytest.raises(SystemExit, match="0"):
         counted.run("n = 0\nwhile True:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)", target=100)
-    assert (counted.noted, counted.noted_after_finish, counted.steps) == ([50, 100], [100], 50)
+    assert (counted.noted, counted.noted_after_finish) == ([50, 100], [100])
 
 
 def test_a_loop_that_resumes_begins_the_run_at_its_step(counted: CountedScript) -> None:
@@ -236,17 +185,19 @@ def test_the_first_of_two_loops_does_not_end_the_training(counted: CountedScript
     assert (counted.noted, counted.noted_after_finish, counted.target) == ([39, 59], [59], 100)
 
 
-def test_a_loop_without_any_counter_is_named(counted: CountedScript) -> None:
-    counted.run("for batch in [0] * 20: train()")
-    assert "no time is saved" in counted.warnings[0]
+def test_a_loop_of_unknown_length_is_shared_all_the_same(counted: CountedScript) -> None:
+    counted.run("for batch in [0] * 40: train()")
+    assert (counted.target, counted.warnings) == (0, [])
+    assert 20 <= counted.steps <= 24
 
 
-def test_a_loop_in_a_library_gets_the_option_that_makes_its_counter_follow(counted, tmp_path, monkeypatch) -> None:
-    library = "def fit(train, state):\n    while state['n'] < 20:\n        train()\n        state['n'] += 1\n"
+def test_a_loop_in_a_library_gives_its_length(counted, tmp_path, monkeypatch) -> None:
+    library = "def fit(train, state):\n    while state['n'] < 40:\n        train()\n        state['n'] += 1\n"
     (tmp_path / "counting_library.py").write_text(library)
     monkeypatch.syspath_prepend(tmp_path)
     counted.run("import counting_library\ncounting_library.fit(train, {'n': 0})")
-    assert counted.warnings[0].endswith("no time is saved --counter counting_library:n")
+    assert (counted.target, counted.finished, counted.warnings) == (40, True, [])
+    assert 20 <= counted.steps <= 24
 
 
 EPOCHS = {
@@ -257,13 +208,13 @@ EPOCHS = {
     "two passes": ("for epoch in range(3):\n    for batch in loader: train()\n    for batch in loader: train()", 0),
     "cut short": (
         "for epoch in range(3):\n    for i, b in enumerate(loader):\n        train()\n        if i == 4: break",
-        0,
+        1.5,
     ),
     "called twice": (
         "def fit(n):\n    for epoch in range(n):\n        for batch in loader: train()\nfit(1)\nfit(2)",
         3,
     ),
-    "while": ("epoch = 0\nwhile epoch < 3:\n    for batch in loader: train()\n    epoch += 1", 0),
+    "while": ("epoch = 0\nwhile epoch < 3:\n    for batch in loader: train()\n    epoch += 1", 3),
 }
 
 
@@ -276,10 +227,11 @@ def test_the_target_is_the_number_of_epochs_where_that_is_plain(counted: Counted
 
 
 @pytest.mark.parametrize("source", [EPOCHS["plain"][0], EPOCHS["while"][0]], ids=["for", "while"])
-def test_a_counter_of_epochs_does_not_follow_although_each_skipped_epoch_has_one_step(counted, source) -> None:
+def test_a_late_node_goes_through_the_trained_epochs_with_dry_steps(counted, source) -> None:
     counted.run(source.replace("3", "9"), samples=10, before=70)
     assert " counter " not in counted.described_loop
-    assert (counted.steps, counted.script.no_op_steps) == (10, 7)
+    assert counted.steps + counted.script.no_op_steps == 90
+    assert counted.steps == pytest.approx(10, abs=2)
 
 
 DIFFUSERS = """
@@ -294,10 +246,10 @@ DIFFUSERS = """
     """
 
 
-@pytest.mark.parametrize(("before", "noted"), [(0, [30, 60, 90, 120]), (100, [90, 120])])
-def test_a_counter_that_ends_a_loop_over_epochs_follows(counted: CountedScript, before: int, noted: list) -> None:
+@pytest.mark.parametrize("before", [0, 100])
+def test_a_counter_may_end_a_loop_over_epochs(counted: CountedScript, before: int) -> None:
     counted.run(DIFFUSERS, samples=25, before=before)
-    assert (counted.noted, counted.noted_after_finish, counted.target) == (noted, [120], 120)
+    assert (counted.noted, counted.noted_after_finish, counted.target) == ([30, 60, 90, 120], [120], 120)
 
 
 @pytest.mark.parametrize("short_by", [1, 6])
@@ -316,13 +268,13 @@ def test_a_loop_over_a_wrapped_loader_spends_no_round_on_the_rest_of_an_epoch(co
             script.header.global_samples = min(script.header.global_samples, 40 * (epoch + 1) - {short_by})
         """
     counted.run(source, samples=40)
-    assert counted.noted == pytest.approx([40, 80, 110], abs=2)
+    assert counted.noted == [40, 80, 110]
     assert counted.noted_after_finish == [110]
 
 
-def test_a_limit_that_is_tested_only_after_each_epoch_is_no_target(counted: CountedScript) -> None:
+def test_a_limit_that_is_tested_only_after_each_epoch_ends_with_that_epoch(counted: CountedScript) -> None:
     counted.run("n = 0\nwhile n < 25:\n    for batch in loader:\n        train()\n        n += 1", samples=20, others=0)
-    assert (counted.steps, counted.target) == (40, 0)
+    assert (counted.steps, counted.target) == (40, 40)
 
 
 def test_itertools_cycle_reads_a_loader_again(counted: CountedScript) -> None:
@@ -330,44 +282,23 @@ def test_itertools_cycle_reads_a_loader_again(counted: CountedScript) -> None:
         "from itertools import cycle\nit = cycle(loader)\nfor n in range(100):\n    note(int(next(it)))\n    train()"
     )
     counted.run(source, samples=20)
-    assert counted.script.header.samples_taken == counted.steps == 50
+    assert counted.script.header.samples_taken == counted.steps == pytest.approx(50, abs=3)
     assert counted.target == 100
 
 
 INDEX = """
     for epoch in range(3):
         for i, batch in enumerate(loader):
-            optimizer.param_groups[0]["lr"] = 200.0 - (epoch * 40 + i)
+            optimizer.param_groups[0]["lr"] = 1 / (1 + epoch * 40 + i)
             train()
             if i == len(loader) - 1: note(epoch)
     """
 
 
-def test_the_index_of_a_loader_follows_if_it_is_named(counted: CountedScript) -> None:
-    counted.run(INDEX, samples=40, counter=("i",))
-    assert (counted.noted, counted.noted_after_finish) == ([0, 1, 2], [2])
-    assert counted.script.rates[10:20] == [180.0 - 2 * step for step in range(10)]
-    assert not counted.warnings
-
-
-def test_an_index_that_reaches_its_last_value_before_the_pass_has_ended_keeps_the_target(counted) -> None:
-    source = """
-        script.assign((0, 120))
-        for epoch in range(3):
-            for i, batch in enumerate(loader):
-                train()
-                if i == len(loader) - 1:
-                    note(epoch)
-                    script.header.global_samples = 40 * epoch + 39  # the other node's last step is late
-        """
-    counted.run(source, samples=40, others=2, counter=("i",))
-    assert (counted.noted, counted.noted_after_finish, counted.target) == ([0, 1, 2], [2], 120)
-
-
-def test_an_index_that_feeds_the_learning_rate_follows_without_an_option(counted: CountedScript) -> None:
+def test_the_index_of_a_loader_takes_each_value(counted: CountedScript) -> None:
     counted.run(INDEX, samples=40)
-    assert (counted.noted, counted.warnings) == ([0, 1, 2], [])
-    assert counted.script.rates[10:20] == [180.0 - 2 * step for step in range(10)]
+    assert (counted.noted, counted.noted_after_finish, counted.warnings) == ([0, 1, 2], [2], [])
+    assert counted.steps == pytest.approx(60, abs=3)
 
 
 def test_a_single_node_keeps_its_last_step_although_each_step_tests_the_index(counted: CountedScript) -> None:
@@ -381,24 +312,3 @@ def test_a_single_node_keeps_its_last_step_although_each_step_tests_the_index(co
         """
     counted.run(source, samples=10, others=0)
     assert counted.script.rates == [1 / step for step in range(1, 21)]
-
-
-LAST_BATCH = """
-    done, save = 0, note
-    for epoch in range(3):
-        for at, batch in enumerate(loader, 1):
-            optimizer.param_groups[0]["lr"] = 200.0 - done
-            train()
-            done += 1
-            if at == len(loader): save(done)
-    """
-
-
-def test_a_script_that_saves_at_its_last_batch_is_told_the_option(counted: CountedScript) -> None:
-    counted.run(LAST_BATCH, samples=40)
-    assert {one.rpartition(" --counter ")[2] for one in counted.warnings} == {"at"}
-
-
-def test_an_index_and_a_second_counter_follow_together_if_both_are_named(counted: CountedScript) -> None:
-    counted.run(LAST_BATCH, samples=40, counter=("done", "at"))
-    assert (counted.noted, counted.noted_after_finish, counted.warnings) == ([40, 80, 120], [120], [])

@@ -36,8 +36,8 @@ def test_the_node_finishes_when_the_training_loop_ends(counted: CountedScript, s
 @pytest.mark.parametrize("source", PARTS.values(), ids=PARTS)
 def test_the_node_stays_if_the_script_may_train_again(counted: CountedScript, source: str) -> None:
     counted.run(source, samples=10, others=0)
-    assert not counted.finished
     assert counted.steps >= 30
+    assert (counted.script.no_op_steps, counted.warnings) == (0, [])
 
 
 def test_the_node_stays_if_the_loop_runs_to_its_end_before_a_typed_target(counted: CountedScript) -> None:
@@ -129,7 +129,7 @@ def test_a_wrapper_around_the_loader_does_not_hide_the_epochs(counted: CountedSc
 
 
 def test_a_wrapper_that_makes_several_passes_gives_no_target(counted: CountedScript) -> None:
-    wrapper = "def twice():\n    for _ in 'ab': yield from loader\n"
+    wrapper = "def twice():\n    for _ in 'ab':\n        yield from loader\n"
     counted.run(wrapper + "for epoch in range(1):\n    for batch in twice(): train()", samples=10, others=0)
     assert (counted.steps, counted.target) == (20, 0)
 
@@ -144,14 +144,14 @@ def test_next_has_a_batch_for_each_number_below_the_length_of_the_loader(counted
                 train()
             note(index)
         """
-    counted.run(source, samples=20, before=before, counter=("index",))
+    counted.run(source, samples=20, before=before)
     assert (counted.noted, counted.noted_after_finish, counted.target) == ([19] * 4, [19], 80)
     assert counted.steps == pytest.approx((80 - before) / 2, abs=2)
 
 
 @pytest.mark.parametrize("data", ["loader", "(one for one, _ in pairwise(chain(loader, [None])))"])
 @pytest.mark.parametrize(("before", "others"), [(0, 0), (0, 1), (50, 1)])
-def test_unless_its_index_is_named_that_range_ends_with_the_pass(counted, data: str, before: int, others: int) -> None:
+def test_such_a_range_gives_the_target(counted, data: str, before: int, others: int) -> None:
     source = f"""
         from itertools import chain, pairwise
         for epoch in range(4):
@@ -167,7 +167,7 @@ def test_unless_its_index_is_named_that_range_ends_with_the_pass(counted, data: 
 
 
 @pytest.mark.parametrize("before", [0, 50])
-def test_that_range_also_ends_with_the_pass_within_a_loop_over_stages(counted: CountedScript, before: int) -> None:
+def test_such_a_range_may_lie_in_a_loop_over_stages(counted: CountedScript, before: int) -> None:
     source = """
         for stage in range(2):
             for epoch in range(2):
@@ -198,7 +198,7 @@ def test_such_a_loop_may_also_end_by_a_count_of_all_steps(counted, loop, before:
         """
     counted.run(source, samples=20, before=before)
     assert counted.target == min(80, limit)
-    assert counted.noted[2] == pytest.approx(60, abs=4)
+    assert counted.noted[2] == 60
     assert counted.steps == pytest.approx((counted.target - before) / 2, abs=2)
     assert counted.finished
 
@@ -219,8 +219,10 @@ TIME_LIMIT = """
 
 @pytest.mark.parametrize("target", [0, 120])
 @pytest.mark.parametrize("loop", LIBRARIES.values(), ids=LIBRARIES)
-def test_the_loop_of_a_library_gets_its_epochs_shown_and_no_other_advice(counted, tmp_path, loop, target) -> None:
+def test_the_loop_of_a_library_needs_no_option(counted, tmp_path, loop, target) -> None:
     (path := tmp_path / "site-packages" / "engine.py").parent.mkdir()
     path.write_text("def fit(loader, train, count, done=0, out_of_time=False):\n    " + loop.format(TIME_LIMIT))
     counted.run(f"import runpy\nrunpy.run_path({str(path)!r})['fit'](loader, train, 3)", samples=40, target=target)
-    assert [one.split()[-2:] for one in counted.warnings] == [["--epochs", "3"]] * (not target)
+    assert not counted.warnings
+    assert counted.steps == pytest.approx(60, abs=3)
+    assert counted.target == (0 if "stop" in loop else 120)
