@@ -14,7 +14,7 @@ import os
 import re
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, get_type_hints
@@ -172,9 +172,10 @@ def _gather(
     known = {setting.name: setting for setting in settings(config_class)}
     given: dict[str, _SetValue] = {}
     other_names: Mapping[str, str] = getattr(config_class, "other_names", {})
+    removed: Collection[tuple[str, ...]] = getattr(config_class, "removed", ())
     if toml_path is not None:
-        given.update(_from_toml(toml_path, known, other_names))
-    given.update(_from_environment(os.environ if environ is None else environ, known, other_names))
+        given.update(_from_toml(toml_path, known, other_names, removed))
+    given.update(_from_environment(os.environ if environ is None else environ, known, other_names, removed))
     for name, value in flags.items():
         assert name in known, f"flag {name} belongs to no setting of {config_class.__name__}"
         if value is not None:
@@ -407,14 +408,18 @@ def _build(config_class: type[Config], values: Mapping[str, object]) -> Config:
     return config_class(**arguments)
 
 
-def _from_toml(path: Path, known: Mapping[str, Setting], other_names: Mapping[str, str]) -> dict[str, _SetValue]:
-    """Return the settings in a TOML file, by name. Raises `ConfigError` for an unknown key."""
+def _from_toml(
+    path: Path, known: Mapping[str, Setting], other_names: Mapping[str, str], removed: Collection[tuple[str, ...]]
+) -> dict[str, _SetValue]:
+    """Return the settings in a TOML file, by name. Raises `ConfigError` for an unknown key that is not `removed`."""
     file = convert("config", Path, path)
     assert isinstance(file, Path)
     by_path = {setting.path: setting for setting in known.values()}
     groups = {setting.path[:depth] for setting in known.values() for depth in range(len(setting.path))}
     given = {}
     for key, value in _leaves(read_toml(file), (), groups):
+        if key in removed:
+            continue
         if key in groups:
             raise ConfigError(
                 f"{key[-1]} in {path} is a section, not a setting: write [{key[-1]}] on a line of its own, "
@@ -441,13 +446,17 @@ def _leaves(
 
 
 def _from_environment(
-    environ: Mapping[str, str], known: Mapping[str, Setting], other_names: Mapping[str, str]
+    environ: Mapping[str, str],
+    known: Mapping[str, Setting],
+    other_names: Mapping[str, str],
+    removed: Collection[tuple[str, ...]],
 ) -> dict[str, _SetValue]:
     """Return the settings in `ADPSGD_*` variables, by name. Raises `ConfigError` for an unknown variable."""
     variables = {ENVIRONMENT_PREFIX + name.upper(): name for name in known}
+    ignored = _RESERVED | {ENVIRONMENT_PREFIX + path[-1].upper() for path in removed}
     given = {}
     for variable, text in environ.items():
-        if not variable.startswith(ENVIRONMENT_PREFIX) or variable in _RESERVED or _is_service_link(variable, text):
+        if not variable.startswith(ENVIRONMENT_PREFIX) or variable in ignored or _is_service_link(variable, text):
             continue
         if variable not in variables:
             names = {name: variable for variable, name in variables.items()}

@@ -133,16 +133,21 @@ def with_settings(command: Callable[..., None], config_class: type[Any]) -> Call
     """Add an option for each setting to a command that takes `**given`; one that was not given is None.
 
     Values stay text: `config.compose` converts them, so that flags, environment and TOML share one set of errors. A
-    list's option may be repeated: its values are joined into one list.
+    list's option may be repeated: its values are joined into one list. An option in `config_class.removed` is
+    ignored with a note, as stored commands have it.
     """
     signature = inspect.signature(command, eval_str=True)
     own = [parameter for parameter in signature.parameters.values() if parameter.kind is not parameter.VAR_KEYWORD]
-    parameters = [*own, HELP_ALL, *_options(config_class)]
+    removed = {path[-1]: reason for path, reason in getattr(config_class, "removed", {}).items()}
+    parameters = [*own, HELP_ALL, *_options(config_class), *map(_removed_option, removed)]
     lists = {setting.name for setting in settings(config_class) if _is_list(setting)}
 
     @functools.wraps(command)
     def offered(**given: object) -> None:
         known = without_help_all(given)
+        for name, reason in removed.items():
+            if known.pop(name) is not None:
+                print(f"adpsgd-node: --{name} is ignored, as {reason}. Leave it out", file=sys.stderr)
         command(**{name: _joined(value) if name in lists else value for name, value in known.items()})
 
     # typer reads both the signature and the annotations.
@@ -226,6 +231,12 @@ def _options(config_class: type[Any]) -> Iterator[inspect.Parameter]:
         if _is_list(setting):
             annotation = Optional[list[str]]  # noqa: UP045
         yield inspect.Parameter(setting.name, inspect.Parameter.KEYWORD_ONLY, default=option, annotation=annotation)
+
+
+def _removed_option(name: str) -> inspect.Parameter:
+    """Return the parameter of an option that takes a value, and that no help shows."""
+    option = typer.Option(None, f"--{name}", hidden=True)
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=option, annotation=Optional[str])  # noqa: UP045
 
 
 def _is_list(setting: Setting) -> bool:

@@ -1,7 +1,7 @@
 """Find the moment at which a script without a DataLoader joins the run, and refuse those that nodes cannot share.
 
-Such a script draws its batches itself, and its counter of steps follows the run (`counters`). It joins at its first
-optimizer step, and not at its first backward pass: that pass may only be a warm-up before a loop over a loader.
+Such a script draws its batches itself. It joins at its first optimizer step, and not at its first backward pass: that
+pass may only be a warm-up before a loop over a loader.
 """
 
 from __future__ import annotations
@@ -69,16 +69,17 @@ def check_shareable(optimizer: str) -> None:
 
     optimizer: describes the optimizer that is about to step.
     """
-    if (options := auto_options()).counter or options.batches:
+    if (options := auto_options()).without_loader or options.batches:
         return
     if unseen_loaders():
         raise ConfigError(
             f"--auto cannot divide this script's data among the nodes: {optimizer} makes a step, but {why_not_seen()}"
+            ". If the training takes no batches from that loader, give --without-loader"
         )
     kinds = (getattr(sys.modules.get(module), name, None) for module, name in _ENVIRONMENTS)
     if any(instances_of(kind) for kind in kinds if isinstance(kind, type)):
         raise ConfigError(
             "--auto does not serve reinforcement learning: the script collects its own experience in an environment of "
             "Gymnasium, and each node would collect all of it, so no time would be saved. If the environment only "
-            "evaluates the model, name the script's counter of optimizer steps with --counter NAME"
+            "evaluates the model, give --without-loader"
         )

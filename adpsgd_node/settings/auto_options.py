@@ -6,10 +6,8 @@ import json
 import re
 from dataclasses import asdict, dataclass
 
-NO_COUNTER = "none"
-"""The value of `--counter` with which no counter of the script follows the run."""
 MAX_NAMES = 16
-"""Most names that `--counter` or `--batches` takes."""
+"""Most names that `--batches` takes."""
 MAX_NAME_LENGTH = 200
 
 _WORD = r"[^\W\d]\w*"
@@ -20,11 +18,10 @@ _NAME = re.compile(rf"""({_WORD}(\.{_WORD})*:)?{_WORD}(\.{_WORD}|\[\s*(['"]?)[\w
 class AutoOptions:
     """The settings of `TrainerConfig` that are needed before the script joins, and so cannot come with `Attached`."""
 
-    counter: tuple[str, ...] = ()
     batches: tuple[str, ...] = ()
     thaw: bool = False
     replay_epochs: bool = False
-    compute_calls: bool = False
+    without_loader: bool = False
 
     def encode(self) -> str:
         return json.dumps(asdict(self))
@@ -33,9 +30,8 @@ class AutoOptions:
     def decode(cls, text: str) -> AutoOptions:
         """Read the result of `encode`; an empty text gives the defaults."""
         fields = json.loads(text or "{}")
-        counter, batches = (tuple(fields.get(name, ())) for name in ("counter", "batches"))
-        switches = {name: fields.get(name, False) for name in ("thaw", "replay_epochs", "compute_calls")}
-        return cls(counter=counter, batches=batches, **switches)
+        switches = {name: fields.get(name, False) for name in ("thaw", "replay_epochs", "without_loader")}
+        return cls(batches=tuple(fields.get("batches", ())), **switches)
 
 
 def is_variable(text: str) -> bool:
@@ -44,7 +40,7 @@ def is_variable(text: str) -> bool:
 
 
 def names_variable(option: str, module: str, variable: str) -> bool:
-    """Return whether a value of `--counter` or `--batches` means this variable of this module.
+    """Return whether a value of `--batches` means this variable of this module.
 
     The quotes of a key may be left out, as a shell removes them. So may the object before an attribute or key: `step`
     also means `self.step` and `state["step"]`.

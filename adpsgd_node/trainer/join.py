@@ -238,7 +238,9 @@ class _JoinAttempt:
         self._connection = connection
         attached = connection.attached
         header = connection.model_buffer.header
-        training = replace(training, scale_lr=training.scale_lr or attached.scale_lr)
+        training = replace(
+            training, scale_lr=training.scale_lr or attached.scale_lr, compute_calls=attached.compute_calls
+        )
         make_engine = partial(_copy_engine, on_wait=WaitCounter(header).add)
         replica = self._replica = _replica(inventory, connection, make_engine)
         if self._rank is not None:

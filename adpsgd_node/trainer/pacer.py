@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.pace import Turn, choose_turn
 from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
@@ -22,7 +21,7 @@ class Pacer:
         """Whether a real iteration is to be remembered. A node that trains alone has no dry steps."""
         patches.install()
         training = loop.training
-        ITERATIONS.start(training.model, training.optimizers, repeats_calls=not auto_options().compute_calls)
+        ITERATIONS.start(training.model, training.optimizers, repeats_calls=not training.compute_calls)
         loop.make_all_iterations()
 
     def behind(self, position: float) -> float:

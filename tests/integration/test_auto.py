@@ -49,18 +49,10 @@ async def test_the_regression_example_saves_the_runs_model_on_both_nodes(nodes: 
         assert held_out_loss(node.text()) < 0.6  # 0.48 under plain Python
 
 
-@pytest.mark.parametrize(
-    ("code", "said"),
-    [
-        (START, "--auto found no training in this script"),
-        (SGD + STEP, "optimizer (SGD) makes a step, but no backward pass on a batch"),
-    ],
-    ids=["no training", "no loader and no counter"],
-)
-async def test_a_script_that_it_cannot_follow_ends_with_the_lines_to_add(nodes: Nodes, code: str, said: str) -> None:
-    node = start(nodes, code, "--auto", "--epochs=4", "--counter=none")
+async def test_a_script_without_training_ends_with_the_lines_to_add(nodes: Nodes) -> None:
+    node = start(nodes, START, "--auto", "--epochs=4")
     assert await node.ended() != 0
-    assert said in node.text()
+    assert "--auto found no training in this script" in node.text()
     assert "loader = node.loader(loader)" in node.text()
 
 

@@ -26,7 +26,7 @@ RELEASES: list[dict[str, list[str]]] = [
     json.loads(path.read_text()) for path in FOLDER.glob("stored/**/interface.json")
 ]
 RELEASED = {kind: [name for one in RELEASES for name in one.get(kind, [])] for kind in sorted(set().union(*RELEASES))}
-REMOVED = re.compile(r"PlaneError|UnknownCallError|acceleration|rate.correction", re.IGNORECASE)
+REMOVED = re.compile(r"PlaneError|UnknownCallError|acceleration|rate.correction|[._]counter$", re.IGNORECASE)
 """The names that were removed on purpose. The changelog gives the replacement of each."""
 README_SCRIPT = """
 import torch

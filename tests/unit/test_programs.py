@@ -56,8 +56,8 @@ def test_a_program_that_accumulates_must_nearly_halve_a_nodes_samples(accumulate
 
 def test_the_options_and_warnings_of_both_nodes_are_read_once() -> None:
     line = "10:00:00 WARNING a from-script: it lags. Start the nodes with {}, this one as: adpsgd-node up --auto x\n"
-    log = 2 * (line.format("--epochs 3") + line.format("--epochs 3 --counter 'm:s[0]'"))
-    assert shown_options(log) == ["--epochs", "3", "--counter", "m:s[0]"]
+    log = 2 * (line.format("--epochs 3") + line.format("--epochs 3 --batches 'm:s[0]'"))
+    assert shown_options(log) == ["--epochs", "3", "--batches", "m:s[0]"]
     assert len(warnings_in(log)) == 2
 
 

@@ -20,11 +20,11 @@ from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.topology import split
 from adpsgd_node.core.topology.graphs import Custom
 from adpsgd_node.daemon.config.emulation import EmulationConfig
-from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES
+from adpsgd_node.daemon.config.unknown_settings import OTHER_NAMES, REMOVED
 from adpsgd_node.ids import MAX_NAME_LENGTH, Address, valid_name
 from adpsgd_node.settings import address
 from adpsgd_node.settings.address import MAX_SEEDS, SEED_FORMS, SeedKind, parse_seed
-from adpsgd_node.settings.auto_options import MAX_NAMES, NO_COUNTER, AutoOptions, is_variable
+from adpsgd_node.settings.auto_options import MAX_NAMES, AutoOptions, is_variable
 from adpsgd_node.settings.quantity import COUNT, Bytes, BytesPerSecond, Percent, Seconds, Share
 from adpsgd_node.settings.setting import SettingError, SpaceSeparated, choice
 from adpsgd_node.telemetry.log import LogFormat, LogLevel
@@ -418,14 +418,16 @@ class TrainerConfig:
     """Run a script for one machine unchanged: find its model, optimizers and training loader, and join the run: a
     plain loop at its first backward pass, a `Trainer` when training begins. A script that calls `adpsgd_node.join` is
     left alone."""
-    counter: tuple[str, ...] = ()
-    """With `--auto`: a further counter of the script that shows the run's step, as `[MODULE:]NAME`, such as the index
-    of `enumerate(loader)`. A counter in an installed library needs its module. May be repeated, 16 times at most. The
-    counter that ends the training follows the run by itself; with `none`, no counter does."""
     batches: tuple[str, ...] = ()
     """With `--auto`: the script's variable, as `[MODULE:]NAME`, that yields batches in a fixed order without a
     DataLoader, by `next(NAME)`, a call such as `NAME.next_batch()`, or a `for` loop. It then yields only this node's
     part."""
+    without_loader: bool = False
+    """With `--auto`: train a script that draws its batches itself, although it also has an environment of Gymnasium or
+    a subclass of DataLoader whose passes the node cannot see. Such a script is otherwise refused."""
+    compute_calls: bool = False
+    """Compute every call of the model, also in dry iterations, for a model whose `forward` has effects that the node
+    cannot see. Dry iterations then save only the loading, the backward pass and the optimizer's step."""
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""
@@ -463,20 +465,20 @@ class TrainerConfig:
     def __post_init__(self) -> None:
         _check_range("max_restarts", self.max_restarts, 0, MAX_RESTARTS)
         _check_range("poison_timeout_s", self.poison_timeout_s, 0, MAX_WAIT_S)
-        for key, names in (("counter", self.counter), ("batches", self.batches)):
-            if len(names) > MAX_NAMES:
-                raise SettingError(key, f"{len(names)} names", f"at most {MAX_NAMES}")
-            if wrong := [name for name in names if not is_variable(name)]:
-                expected = "a variable of the script, such as step, self.step, state[step] or package.module:step"
-                raise SettingError(key, wrong[0], expected)
-        if NO_COUNTER in self.counter and len(self.counter) > 1:
-            raise SettingError("counter", ",".join(self.counter), f"either {NO_COUNTER} or names, but not both")
-        if not self.auto and (given := [key for key in ("counter", "batches", "thaw") if getattr(self, key)]):
+        if len(self.batches) > MAX_NAMES:
+            raise SettingError("batches", f"{len(self.batches)} names", f"at most {MAX_NAMES}")
+        if wrong := [name for name in self.batches if not is_variable(name)]:
+            expected = "a variable of the script, such as reader, self.reader, state[reader] or package.module:reader"
+            raise SettingError("batches", wrong[0], expected)
+        given = [key.replace("_", "-") for key in ("batches", "without_loader", "thaw") if getattr(self, key)]
+        if given and not self.auto:
             raise SettingError("auto", False, f"true, because --{given[0]} is only for a script under --auto")
 
     @property
     def auto_options(self) -> AutoOptions:
-        return AutoOptions(counter=self.counter, batches=self.batches, thaw=self.thaw, replay_epochs=self.replay_epochs)
+        return AutoOptions(
+            batches=self.batches, thaw=self.thaw, replay_epochs=self.replay_epochs, without_loader=self.without_loader
+        )
 
 
 def default_name() -> str:
@@ -494,6 +496,7 @@ class NodeConfig:
     """All settings of one node."""
 
     other_names: ClassVar[Mapping[str, str]] = OTHER_NAMES
+    removed: ClassVar[Mapping[tuple[str, ...], str]] = REMOVED
 
     name: str = field(default_factory=default_name)
     """Name of this node, unique in the run; default: the host's name, which a node with a join token numbers if it is

@@ -12,8 +12,9 @@ from adpsgd_node.settings.setting import choice
 SHARED = frozenset(
     {
         "auto",
-        "counter",
         "batches",
+        "without_loader",
+        "compute_calls",
         "thaw",
         "adascale",
         "divide",

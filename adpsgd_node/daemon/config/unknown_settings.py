@@ -1,4 +1,4 @@
-"""Map names that users know from other tools to this project's settings, for hints in error messages."""
+"""List names that are no settings, but that users give: those of other tools, and those of earlier releases."""
 
 from __future__ import annotations
 
@@ -33,3 +33,6 @@ _BY_SETTING = {
 
 OTHER_NAMES: Mapping[str, str] = {other: name for name, others in _BY_SETTING.items() for other in others.split()}
 """The name of our setting, by its name in other tools."""
+
+REMOVED: Mapping[tuple[str, ...], str] = {("trainer", "counter"): "the script makes all its steps on every node"}
+"""Settings that are ignored, as users have them in stored commands and files: by path, why each is not needed."""

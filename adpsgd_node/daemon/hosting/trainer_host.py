@@ -181,6 +181,7 @@ class TrainerHost:
             target_steps=node.config.target.steps or 0,
             target_epochs=int(min(node.config.target.epochs or 0, MAX_TOTAL)),
             agrees_on_epochs=self._agrees_on_epochs(attach),
+            compute_calls=node.config.trainer.compute_calls,
         )
 
     def _agrees_on_epochs(self, attach: Attach) -> bool:

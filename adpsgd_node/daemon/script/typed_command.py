@@ -20,7 +20,7 @@ TYPED_VARIABLE = "_ADPSGD_TYPED"
 """Carries the arguments that the user has typed to the nodes of `--per-gpu`, whose own arguments are generated."""
 
 _TARGETS = ("--epochs", "--samples", "--steps")
-_REPEATED = ("--counter", "--batches")
+_REPEATED = ("--batches",)
 _SWITCHES = ("-m", "--invite", "--fresh", "--per-gpu", "--detach")
 """The options of `up` that take no value, and are not settings."""
 ARGUMENTS = "<arguments>"
@@ -28,15 +28,12 @@ ARGUMENTS = "<arguments>"
 
 
 def combined(earlier: Sequence[str], options: Sequence[str]) -> list[str]:
-    """Return the options of a warning together with those of earlier warnings that they do not replace.
-
-    `--counter none` is only one of two remedies, and would undo other counters, so it is not kept.
-    """
+    """Return the options of a warning together with those of earlier warnings that they do not replace."""
     added, _ = _split(options)
-    replaced = {_flag(option) for option in added if _flag(option) not in _REPEATED or option[-1] == "none"}
+    replaced = {_flag(option) for option in added if _flag(option) not in _REPEATED}
     if replaced.intersection(_TARGETS):
         replaced.update(_TARGETS)
-    kept = [one for one in _split(earlier)[0] if _flag(one) not in replaced and one not in added and one[-1] != "none"]
+    kept = [one for one in _split(earlier)[0] if _flag(one) not in replaced and one not in added]
     return [word for option in (*kept, *added) for word in option]
 
 
@@ -64,9 +61,8 @@ def command_with(
         added += [[f"{flag}="] for flag in sorted(elsewhere) if values[flag] is not None]
         replaced.update(_TARGETS)
     for flag in replaced.intersection(_REPEATED):
-        if [flag, "none"] not in added:
-            earlier: Sequence[str] = values[flag]  # type: ignore[assignment]
-            added[:0] = [[flag, name] for name in earlier if name != "none" and [flag, name] not in added]
+        earlier: Sequence[str] = values[flag]  # type: ignore[assignment]
+        added[:0] = [[flag, name] for name in earlier if [flag, name] not in added]
     kept = [_without_token(option) for option in own if _flag(option) not in {*replaced, "--fresh"}]
     words = [word for option in sorted([*kept, *added], key=lambda option: option == ["-m"]) for word in option]
     join = without_arguments if for_log else shell_join

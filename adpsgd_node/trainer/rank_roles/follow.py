@@ -282,7 +282,9 @@ def follow(
         link.send(Attach(pid=os.getpid(), tensors=inventory.specs))
         attached = link.receive(Attached, None)
         link.watch(attached.daemon_pid)
-        training = replace(training, scale_lr=training.scale_lr or attached.scale_lr)
+        training = replace(
+            training, scale_lr=training.scale_lr or attached.scale_lr, compute_calls=attached.compute_calls
+        )
         memory_fd, model_buffer_fd = link.take_descriptors()
         memory, layout = RankMemory.attach(memory_fd), Layout.build(inventory.specs, attached.chunk_bytes)
         model_buffer = StagedModelBuffer.attach(model_buffer_fd, layout)

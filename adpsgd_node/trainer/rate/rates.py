@@ -277,14 +277,10 @@ class Rates:
         """Follow the objects that have proven to be schedulers, and warn of one that may prove so too late."""
         for thing in self._foreign.before_step():
             if self._nodes() > 1 and not self.by_progress:
-                advice = (
-                    "name its count of calls with --counter MODULE:NAME"
-                    if is_unchanged()
-                    else "pass it to join(..., scheduler=...)"
-                )
                 self._warn(
                     f"{type(thing).__name__}.step() can set the learning rate, but has not done so yet. Until it does, "
-                    f"it counts only this node's steps, so its first change comes late or never: {advice}"
+                    f"it counts only this node's steps, so its first change comes late or never: pass it to "
+                    "join(..., scheduler=...)"
                 )
 
     def _check_by_hand(self) -> None:
@@ -294,11 +290,6 @@ class Rates:
         self.counts_own_steps = not self._check.driver.has_counter
         if self._check.driver.has_counter:
             advice = "compute the learning rate in the loop, from the counter that shows the run's step"
-        elif is_unchanged():
-            advice = (
-                "use a scheduler of torch, or compute the learning rate from a counter of steps, and name that counter "
-                "with --counter NAME"
-            )
         else:
             advice = "compute the learning rate from `for step in node.steps(N)` or from node.progress.fraction"
         self._warn(

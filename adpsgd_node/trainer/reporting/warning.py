@@ -21,7 +21,7 @@ from adpsgd_node.wire.script_warning import PIPE, Purpose, ScriptWarning, encode
 def warn(message: str, *, options: Sequence[str] = ()) -> None:
     """Show a warning. Never waits for the daemon.
 
-    options: options of `adpsgd-node up` that mend what the warning is about, such as `("--counter", "step")`. A
+    options: options of `adpsgd-node up` that mend what the warning is about, such as `("--steps", "5000")`. A
         sentence with these options, and with the node's whole command if that is known, is added to the message.
     """
     if _send(ScriptWarning(message, tuple(options))):

@@ -35,15 +35,17 @@ def test_the_first_step_has_the_hooks_that_are_added_just_before_it(has_schedule
     assert vars(optimizer).get("step") is own
 
 
-def test_reinforcement_learning_is_refused_by_name_unless_a_counter_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reinforcement_learning_is_refused_by_name_unless_the_user_says_otherwise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     gymnasium = types.SimpleNamespace(Env=type("Env", (), {}))
     monkeypatch.setitem(sys.modules, "gymnasium", gymnasium)
     monkeypatch.setattr(without_loader, "unseen_loaders", list)  # other tests leave loaders behind
     check_shareable("optimizer")
     gymnasium.environment = gymnasium.Env()
-    with pytest.raises(ConfigError, match="reinforcement learning"):
+    with pytest.raises(ConfigError, match=r"reinforcement learning.*--without-loader"):
         check_shareable("optimizer")
-    monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(counter=("step",)).encode())
+    monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(without_loader=True).encode())
     check_shareable("optimizer")
 
 

@@ -14,7 +14,7 @@ import typer.main
 from typer.testing import CliRunner
 
 from adpsgd_cli.main import build
-from adpsgd_cli.options import ESSENTIAL
+from adpsgd_cli.options import ESSENTIAL, with_settings
 from adpsgd_node import errors
 from adpsgd_node.config import settings
 from adpsgd_node.daemon.config.settings import NodeConfig
@@ -70,6 +70,15 @@ def test_no_flag_looks_as_if_it_took_a_value() -> None:
         result = CliRunner().invoke(build(words[0]), words, env={"COLUMNS": "200"})
         assert "--help" in result.output, words
         assert "<bool" not in result.output, words
+
+
+def test_a_stored_command_with_a_counter_runs_after_one_line() -> None:
+    app, calls = typer.Typer(), []
+    app.command()(with_settings(lambda **given: calls.append(given), NodeConfig))
+    result = CliRunner().invoke(app, ["--auto", "--counter=scheduled", "--counter", "i"])
+    assert result.output.startswith("adpsgd-node: --counter is ignored")
+    assert result.output.count("\n") == 1
+    assert [{name for name, value in given.items() if value} for given in calls] == [{"auto"}]
 
 
 def test_every_option_of_the_short_help_exists() -> None:

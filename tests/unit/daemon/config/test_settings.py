@@ -172,6 +172,11 @@ def test_default_name_is_valid_whatever_the_host_is_called(hostname: str, monkey
     assert valid_name(default_name())
 
 
+def test_a_counter_in_a_stored_file_or_environment_is_ignored(tmp_path: Path) -> None:
+    (path := tmp_path / "node.toml").write_text('[trainer]\nauto = true\ncounter = ["step"]\n')
+    assert compose(NodeConfig, path, {}, {"ADPSGD_COUNTER": "none"}) == composed(auto=True)
+
+
 def test_names_of_settings_are_unique_and_other_names_lead_to_them() -> None:
     names = [setting.name for setting in settings(NodeConfig)]
     assert len(names) == len(set(names)) == len({setting.flag for setting in settings(NodeConfig)})

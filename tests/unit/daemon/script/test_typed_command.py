@@ -17,9 +17,7 @@ from adpsgd_node.daemon.script.typed_command import command_with
         ("--config n.toml t.py", {"epochs": "4"}, "--steps 50", "--config n.toml --steps 50 --epochs= t.py"),
         ("--no-thaw --ranks 2 -m train -m", {}, "--thaw", "--ranks 2 --thaw -m train <arguments>"),
         ("--per-gpu -- torchrun t.py", {}, "--thaw", "--per-gpu --thaw -- torchrun <arguments>"),
-        ("--counter i t.py", {"counter": "i"}, "--counter j", "--counter i --counter j t.py"),
-        ("--counter i t.py", {"counter": "i"}, "--counter none", "--counter none t.py"),
-        ("--counter=none t.py", {"counter": "none"}, "--counter j", "--counter j t.py"),
+        ("--batches i t.py", {"batches": "i"}, "--batches j", "--batches i --batches j t.py"),
         ("--join=abc t.py", {}, "--thaw", "--join TOKEN --thaw t.py"),
         ("--join token.txt --key-file k t.py", {}, "--thaw", "--join token.txt --key-file k --thaw t.py"),
         ("t.py postgresql://me:secret@db -psecret", {}, "--thaw", "--thaw t.py <arguments>"),
@@ -36,5 +34,5 @@ def test_options_are_added_or_replaced(
 
 
 def test_words_are_quoted_and_a_token_in_the_environment_gets_a_placeholder() -> None:
-    command = command_with(["--counter", "s['i']"], typed=["up", "my t.py"], config=NodeConfig(name="a"), by_token=True)
-    assert command == """ADPSGD_JOIN=TOKEN adpsgd-node up --counter 's['"'"'i'"'"']' 'my t.py'"""
+    command = command_with(["--batches", "s['i']"], typed=["up", "my t.py"], config=NodeConfig(name="a"), by_token=True)
+    assert command == """ADPSGD_JOIN=TOKEN adpsgd-node up --batches 's['"'"'i'"'"']' 'my t.py'"""

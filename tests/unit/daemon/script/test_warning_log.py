@@ -35,14 +35,14 @@ async def test_each_warning_is_logged_once_over_restarts(lines: list[str], tmp_p
         pipe = WarningPipe(tmp_path, log.show)
         with warnings.catch_warnings(action=action):
             warn(f"a pass had {start} batches")
-            warn("the end lags", options=("--counter", "i"))
+            warn("the end lags", options=("--batches", "i"))
             inform("an epoch is skipped")
         pipe.close()
         (tmp_path / PIPE).unlink()
     assert lines == [
         "WARNING a from-script: a pass had 0 batches",
-        "WARNING a from-script: the end lags. Start the nodes with --counter i, this one as: "
-        f"adpsgd-node up --counter i {'x' * 600}.py",
+        "WARNING a from-script: the end lags. Start the nodes with --batches i, this one as: "
+        f"adpsgd-node up --batches i {'x' * 600}.py",
         "INFO a from-script: an epoch is skipped",
     ]
 
@@ -87,12 +87,10 @@ def test_without_a_daemon_only_a_filter_with_its_text_hides_a_warning(capsys, te
 @pytest.mark.parametrize(
     ("first", "second", "command"),
     [
-        ("--epochs 3", "--counter i", "--epochs 3 --counter i"),
-        ("--counter n", "--counter i", "--counter n --counter i"),
-        ("--counter i", "--counter i", "--counter i"),
+        ("--epochs 3", "--batches i", "--epochs 3 --batches i"),
+        ("--batches n", "--batches i", "--batches n --batches i"),
+        ("--batches i", "--batches i", "--batches i"),
         ("--epochs 3", "--steps 90", "--steps 90"),
-        ("--counter i", "--counter none", "--counter none"),
-        ("--counter none", "--epochs 3", "--epochs 3"),
     ],
 )
 def test_a_command_also_has_the_options_of_earlier_warnings(lines: list[str], first, second, command) -> None:
