@@ -1,6 +1,6 @@
 """Train released public programs with tiny models, alone and on two nodes under `--auto`: `make programs`.
 
-The nodes get only the options that they show at a first try. Outside CI, each program that passes gets its row in the
+The nodes get no further option. Outside CI, each program that passes gets its row in the
 manual. The exit code is 0 if all have passed, 1 if one has failed, and otherwise 3 if one could not be installed.
 """
 

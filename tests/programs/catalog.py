@@ -15,6 +15,8 @@ class Program:
     """What the manual calls the program."""
     packages: tuple[str, ...]
     """What is installed. The first is the program's own package, with its version."""
+    repository: tuple[str, str] | None = None
+    """The URL and the commit of a program that is no package. It is checked out as `repository` in its environment."""
     prepare: str = ""
     """Command that writes the data, once for all machines."""
     command: str
@@ -30,12 +32,17 @@ class Program:
     """Whether each step has a fixed number of micro-batches, which the nodes must divide."""
 
     @property
+    def has_trainer(self) -> bool:
+        """Whether the Trainer of Transformers runs the loop. Dividing gives it more steps than it counts."""
+        return self.loss == TRAINER_LOSS
+
+    @property
     def package(self) -> str:
-        return self.packages[0].partition("==")[0]
+        return self.name if self.repository else self.packages[0].partition("==")[0]
 
     @property
     def version(self) -> str:
-        return self.packages[0].partition("==")[2]
+        return self.repository[1][:7] if self.repository else self.packages[0].partition("==")[2]
 
 
 TORCH = ("torch==2.13.0",)
@@ -74,6 +81,39 @@ PROGRAMS = (
     ),
     _mmengine("epochs", "out/epoch_4.pth"),
     _mmengine("iterations", "out/iter_480.pth"),
+    Program(
+        name="ignite",
+        project="ignite",
+        script="`Engine`\\*",
+        packages=("pytorch-ignite==0.5.5", *TORCH),
+        command="python ignite_engine.py",
+        loss=r"held-out loss: ([\d.]+)",
+        last_file="out/model_*.pt",
+    ),
+    Program(
+        name="two-optimizers",
+        project="Accelerate",
+        script="an adversarial autoencoder with two optimizers\\*",
+        packages=("accelerate==1.16.0", *TORCH),
+        command="python two_optimizers.py",
+        loss=r"held-out loss: ([\d.]+)",
+        last_file="model.pt",
+    ),
+    Program(
+        name="nanogpt",
+        project="nanoGPT",
+        script="`train.py`",
+        packages=TORCH,
+        repository=("https://github.com/karpathy/nanoGPT", "3adf61e154c3fe3fca428ad6bc3818b27a3b8291"),
+        prepare="python nanogpt_task.py",
+        command="""python train.py --dataset=walk --device=cpu --compile=False --dtype=float32 --n_layer=1 --n_head=2
+            --n_embd=32 --block_size=16 --batch_size=4 --gradient_accumulation_steps=4 --learning_rate=0.005
+            --min_lr=0.0005 --warmup_iters=30 --max_iters=300 --lr_decay_iters=300 --eval_interval=100
+            --log_interval=20""",
+        loss=r"val loss ([\d.]+)",
+        last_file="out/ckpt.pt",
+        accumulates=True,
+    ),
     Program(
         name="litgpt",
         project="litgpt",

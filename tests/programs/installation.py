@@ -43,6 +43,8 @@ class Installer:
             if not (prefix / "bin/python").exists():
                 self._uv("venv", "--clear", "--no-project", f"--python={sys.executable}", prefix)
             self._uv(*install)
+            if program.repository:
+                _check_out(*program.repository, prefix / "repository")
         except Failure as error:
             raise Unavailable(str(error)) from None
         self._uv(*install, "--reinstall-package=adpsgd-node", self._wheel)  # an earlier wheel has the same version
@@ -50,3 +52,9 @@ class Installer:
 
     def _uv(self, *arguments: str | Path) -> None:
         run([self._folder / "tools/bin/uv", *arguments], variables=self._variables, cwd=self._folder)
+
+
+def _check_out(url: str, commit: str, folder: Path) -> None:
+    if not (folder / ".git").exists():
+        run(["git", "clone", "--no-checkout", url, folder])
+    run(["git", "-C", folder, "checkout", "--detach", commit])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -43,8 +42,6 @@ class Machine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    options: tuple[str, ...]
-    """What the nodes have shown at the first try, and were then started with."""
     alone: Machine
     nodes: list[Machine]
     distances: list[float]
@@ -61,13 +58,6 @@ class Result:
     @property
     def loss(self) -> float:
         return max(node.loss for node in self.nodes)
-
-
-def shown_options(log: str) -> list[str]:
-    """Return each option with which the warnings in a log say to start the nodes, once."""
-    advice = re.findall(r"Start the nodes with (--.*?), this one as: ", log)
-    options = dict.fromkeys(option for one in advice for option in re.split(r" (?=--)", one))
-    return shlex.split(" ".join(options))
 
 
 def warnings_in(log: str) -> list[str]:
@@ -87,6 +77,8 @@ def faults(program: Program, result: Result) -> Iterator[str]:
     for name, node, distance in zip("ab", result.nodes, result.distances, strict=True):
         if wrong := [fault for step in node.steps if (fault := _wrong_rate(step, alone))]:
             yield f"node {name} has a wrong rate in {len(wrong)} of {len(node.steps)} steps, first {wrong[0]}"
+        if not program.has_trainer and [step.rates for step in node.steps] != [step.rates for step in alone.steps]:
+            yield f"node {name} has not made one machine's {len(alone.steps)} steps at its rates, but {len(node.steps)}"
         if (end := node.steps[-1].position) < 1 - MAX_SHIFT:
             yield f"node {name} has made its last step at {end:.0%} of the run"
         if not node.loss <= LOSS_MARGIN * alone.loss:

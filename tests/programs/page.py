@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 
 from programs.catalog import Program
 from programs.judge import Result
@@ -17,7 +16,6 @@ def row(program: Program, result: Result) -> str:
     cells = (
         f"{program.project} {program.version}",
         program.script,
-        f"`{shlex.join(result.options)}`" if result.options else "none",
         f"{100 * result.most_samples:.0f} %",
         f"{result.loss:.3f}",
         f"{result.alone.loss:.3f}",

@@ -8,20 +8,18 @@ import re
 import shlex
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from programs.catalog import Program
-from programs.judge import Machine, Result, Step, shown_options, warnings_in
+from programs.judge import Machine, Result, Step, warnings_in
 from pythons.environment import Failure
 from pythons.node import InstalledNode
 
 HERE = Path(__file__).parent
 RUN_LIMIT_S = 900.0
 POLL_INTERVAL_S = 0.1
-FIRST_TRY_BATCHES = 60
-"""Batches of each node after which a user stops a first try that has shown options."""
 VARIABLES = {
     "PYTHONPATH": str(HERE / "observer"),
     "CUDA_VISIBLE_DEVICES": "",
@@ -48,16 +46,14 @@ class Training:
         self._program, self._path, self._folder = program, path, folder
 
     def compare(self) -> Result:
-        """Train alone, and on two nodes without options. If the nodes show options, train once more with these."""
+        """Train alone, and on two nodes without any option."""
         prepared = self._machine("prepared", HERE / "scripts")
         if self._program.prepare:
             prepared.type(*shlex.split(self._program.prepare), limit_s=RUN_LIMIT_S)
         with ThreadPoolExecutor() as meanwhile:
             alone = meanwhile.submit(self.alone)
-            nodes, progress = self.on_two_nodes("first", ())
-            if options := shown_options("".join(node.log() for node in nodes)):
-                nodes, progress = self.on_two_nodes("second", options)
-        return self.result(alone.result(), nodes, progress, options)
+            nodes, progress = self.on_two_nodes()
+        return self.result(alone.result(), nodes, progress)
 
     def alone(self) -> Machine:
         machine = self._machine("alone", self._folder / "prepared")
@@ -65,22 +61,22 @@ class Training:
         batches = _batches(machine)
         return self._observed(machine, lambda event: event["batches"] / batches)
 
-    def on_two_nodes(self, attempt: str, options: Sequence[str]) -> tuple[list[InstalledNode], Progress]:
-        """Train until both nodes have ended, one has failed, or nodes without options have shown some."""
+    def on_two_nodes(self) -> tuple[list[InstalledNode], Progress]:
+        """Train until both nodes have ended, or one has failed."""
         first, second = nodes = [
-            self._machine(f"{attempt}-{own}", self._folder / "prepared", OTHER_HOME=f"{self._folder}/{attempt}-{other}")
+            self._machine(own, self._folder / "prepared", OTHER_HOME=f"{self._folder}/{other}")
             for own, other in ("ab", "ba")
         ]
-        up = ["--auto", "--max-restarts=0", *options, *shlex.split(self._program.command.removeprefix("python "))]
+        up = ["--auto", "--max-restarts=0", *shlex.split(self._program.command.removeprefix("python "))]
         try:
             address = first.start("--name=a", *up)["address"]
             second.start("--name=b", f"--seeds={address}", *up)
-            return nodes, _watch(nodes, is_first_try=not options)
+            return nodes, _watch(nodes)
         finally:
             for node in nodes:
                 node.kill()
 
-    def result(self, alone: Machine, nodes: list[InstalledNode], progress: Progress, options: Sequence[str]) -> Result:
+    def result(self, alone: Machine, nodes: list[InstalledNode], progress: Progress) -> Result:
         for node in sorted(nodes, key=lambda node: node.exit_code(), reverse=True):  # a killed one is not the cause
             node.wait_for_end(0)
             if "training is finished" not in node.log():
@@ -90,7 +86,6 @@ class Training:
         printed = nodes[0].type("python", "distance.py", own_a, run_a, own_b, run_b, run_a, run_b)
         *distances, disagreement = map(float, printed.splitlines()[-1].split())
         return Result(
-            options=tuple(options),
             alone=alone,
             nodes=[self._observed(node, lambda event: _part_done(progress, event["time"])) for node in nodes],
             distances=distances,
@@ -129,14 +124,12 @@ def _batches(machine: InstalledNode) -> int:
     return file.stat().st_size if file.exists() else 0
 
 
-def _watch(nodes: list[InstalledNode], *, is_first_try: bool) -> Progress:
+def _watch(nodes: list[InstalledNode]) -> Progress:
     """Ask the nodes for the run's progress while they train."""
     progress, deadline = [(0.0, 0.0)], time.monotonic() + RUN_LIMIT_S
     while None in (codes := [node.exit_code() for node in nodes]) and not any(codes):
         if time.monotonic() > deadline:
             raise Failure(f"the nodes have not ended within {RUN_LIMIT_S:.0f} s")
-        if is_first_try and all(_batches(node) >= FIRST_TRY_BATCHES and shown_options(node.log()) for node in nodes):
-            break
         for node in nodes:
             if _batches(node) and (status := node.status()) and status["worth"]:
                 progress.append((time.monotonic(), max(progress[-1][1], status["worth"]["fraction"])))

@@ -57,9 +57,7 @@ class CountedScript:
     def target(self) -> int:
         return self.script.header.script_target
 
-    def run(
-        self, source: str, *, others: float = 1, samples: int = 0, **run: Any
-    ) -> dict:
+    def run(self, source: str, *, others: float = 1, samples: int = 0, **run: Any) -> dict:
         """Run the source, and return its variables.
 
         others: the steps that other nodes make for each of this one.

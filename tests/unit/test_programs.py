@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from programs.catalog import PROGRAMS
-from programs.judge import Machine, Result, Step, faults, shown_options, warnings_in
+from programs.judge import Machine, Result, Step, faults, warnings_in
 from programs.page import BEGIN, END, row, with_row
 
-PROGRAM = next(program for program in PROGRAMS if not program.saves_average)
+PROGRAM = replace(next(program for program in PROGRAMS if program.has_trainer), accumulates=False)
 
 
 def machine(batches: int, *, schedule: float = 1.0, until: float = 1.0, loss: float = 1.0) -> Machine:
@@ -20,9 +20,7 @@ def machine(batches: int, *, schedule: float = 1.0, until: float = 1.0, loss: fl
     return Machine(batches=batches, steps=[Step(one, [1.0, 1 - schedule * one]) for one in positions], loss=loss)
 
 
-GOOD = Result(
-    options=(), alone=machine(100), nodes=[machine(60), machine(60)], distances=[0, 0], disagreement=0, warnings=[]
-)
+GOOD = Result(alone=machine(100), nodes=[machine(60), machine(60)], distances=[0, 0], disagreement=0, warnings=[])
 
 
 def test_nodes_that_train_as_one_machine_have_no_fault() -> None:
@@ -54,10 +52,17 @@ def test_a_program_that_accumulates_must_nearly_halve_a_nodes_samples(accumulate
     assert len(list(faults(replace(PROGRAM, accumulates=accumulates), result))) == count
 
 
-def test_the_options_and_warnings_of_both_nodes_are_read_once() -> None:
+def test_a_plain_loop_must_make_each_step_of_one_machine() -> None:
+    plain = next(program for program in PROGRAMS if not (program.has_trainer or program.saves_average))
+    whole = replace(machine(100), batches=60)
+    assert not list(faults(plain, replace(GOOD, nodes=[whole, whole])))
+    (fault,) = faults(plain, replace(GOOD, nodes=[whole, machine(60)]))
+    assert "node b has not made one machine's 100 steps" in fault
+
+
+def test_the_warnings_of_both_nodes_are_read_once() -> None:
     line = "10:00:00 WARNING a from-script: it lags. Start the nodes with {}, this one as: adpsgd-node up --auto x\n"
     log = 2 * (line.format("--epochs 3") + line.format("--epochs 3 --batches 'm:s[0]'"))
-    assert shown_options(log) == ["--epochs", "3", "--batches", "m:s[0]"]
     assert len(warnings_in(log)) == 2
 
 
@@ -65,6 +70,6 @@ def test_a_result_replaces_only_the_row_of_its_program() -> None:
     page = f"before\n{BEGIN}{END}after\n"
     for program in PROGRAMS:
         page = with_row(page, program, GOOD)
-    newer = replace(GOOD, options=("--epochs", "3"))
-    assert page.count("| none |") == len(PROGRAMS)
+    newer = replace(GOOD, nodes=[machine(70), machine(60)])
+    assert page.count("| 60 % |") == len(PROGRAMS)
     assert with_row(page, PROGRAM, newer) == page.replace(row(PROGRAM, GOOD), row(PROGRAM, newer))

@@ -36,6 +36,8 @@ from adpsgd_node.trainer.reporting.warning import log_decision, warn
 
 STEPS_BEYOND = 10
 """Dry steps beyond the run's target, after which a loop without an end of its own is ended."""
+MOST_LEAD = 0.1
+"""Part of the run by which a script with a smaller batch may get ahead without a warning."""
 SETTLED_STEP = 20
 """Step by which a node has usually heard the batch and length of the script that began the run."""
 
@@ -145,6 +147,8 @@ class PlainDriver(EpochDriver):
             self._check_beyond_target()
         elif self._is_at_end():
             self.finish(FinishReason.LAST_STEP)
+        elif loop.steps.scale < 1 and self._length:
+            self._check_smaller_batch()
         self.cadence.begin_next_step()
 
     def _is_at_end(self) -> bool:
@@ -155,6 +159,16 @@ class PlainDriver(EpochDriver):
         if self._position.steps + 1 == self._length and loop.stops_alone and not loop.has_trained_alone:
             return run.target <= self.inferred_target
         return 0 < run.target <= self._position.samples - self.cadence.ahead
+
+    def _check_smaller_batch(self) -> None:
+        """Warn if the script's steps run out long before the run's end, as they have fewer samples than the run's."""
+        loop, run = self.loop, self.loop.run()
+        if self._position.samples - run.progress > MOST_LEAD * run.target > 0:
+            loop.check.warn(
+                f"the script's {self._length} steps are those of the node that began the run, whose batch is larger, "
+                "so this node gets ahead of the run's schedule, and stops early. Use gradient accumulation to give it "
+                "the same number of samples in a step"
+            )
 
     def _check_beyond_target(self) -> None:
         """Warn of training beyond the length that the source has shown, and end a loop that has no end of its own."""
@@ -321,8 +335,11 @@ class PlainDriver(EpochDriver):
         super().loop_ended()
         self._vote.loop_ended()
         self.cadence.node_finished()
-        # A library has ways to end its training that its loop does not show. Its own end then finishes the run.
         loop = self.loop
+        # No start of this script has further steps, so the run is complete unless a node with larger steps goes on.
+        if loop.steps.scale < 1 and 0 < self._length <= self._position.steps + 1 and not loop.run().ended:
+            loop.host.vote_to_end()
+        # A library has ways to end its training that its loop does not show. Its own end then finishes the run.
         if self._loops and self._loops.is_in_library and self.has_rounds_left() and not loop.run().ended:
             self.inferred_target = 0
             if not loop.host.target_steps:

@@ -1,8 +1,8 @@
 """Record what a program trains, and keep it off the network. Python imports this file when it starts.
 
-Each backward pass adds a byte to `~/batches`, and each optimizer step a line to `~/observed.jsonl`. If `OTHER_HOME`
-names the folder of another node, each backward pass also sleeps as long as a GPU might compute, and longer while this
-node is ahead of the other. So both nodes take part in a short run, however busy the machine is.
+Each real backward pass adds a byte to `~/batches`, and each optimizer step a line to `~/observed.jsonl`. If
+`OTHER_HOME` names the folder of another node, such a pass also sleeps as long as a GPU might compute, and longer while
+this node is ahead of the other. So both nodes take part in a short run, however busy the machine is.
 """
 
 import contextlib

@@ -83,9 +83,9 @@ def test_stages_without_a_target_get_the_advice_to_give_all_their_epochs(counted
     assert capsys.readouterr().err.count("--epochs N, where N is the epochs of all stages") == lines
 
 
-def test_the_epochs_of_a_librarys_first_stage_are_not_shown_as_those_of_the_run(counted, tmp_path) -> None:
+def test_the_epochs_of_a_librarys_first_stage_are_not_the_runs_target(counted, tmp_path) -> None:
     (path := tmp_path / "site-packages" / "engine.py").parent.mkdir()
     path.write_text("def fit(loader, train):\n    for epoch in range(3):\n        for batch in loader: train()")
     counted.run(f"import runpy\nfit = runpy.run_path({str(path)!r})['fit']\n" + "fit(loader, train)\n" * 2, samples=10)
-    (warning,) = counted.warnings
-    assert warning.endswith("all stages together --epochs N")
+    assert (counted.target, counted.warnings) == (0, [])
+    assert counted.steps == pytest.approx(30, abs=4)

@@ -109,7 +109,7 @@ def test_a_schedule_is_as_long_as_on_the_first_node_with_a_constant_or_a_derived
         ("while step < 40:", "step += 1"),
     ],
 )
-def test_a_counter_of_a_smaller_batch_waits_for_the_run_and_repeats_no_event(counted, head, tail, others) -> None:
+def test_a_loop_with_a_smaller_batch_that_runs_out_of_steps_is_told_so(counted, head, tail, others) -> None:
     source = f"""
         step = 0
         {head}
@@ -118,10 +118,11 @@ def test_a_counter_of_a_smaller_batch_waits_for_the_run_and_repeats_no_event(cou
                 note(step)
             {tail}
     """
-    counted.run(source, others=others, batch_size=2, header_fields={"reference": FIRST})
+    with pytest.warns(RuntimeWarning, match="whose batch is larger"):
+        counted.run(source, others=others, batch_size=2, header_fields={"reference": FIRST})
     assert counted.target == 40 * 8
     assert counted.noted == [0, 10, 20, 30]
-    assert counted.steps == pytest.approx(160 / (1 + others), abs=5)
+    assert counted.steps == pytest.approx(40, abs=1)
 
 
 @pytest.mark.parametrize(("batch", "length", "steps"), [(2, 160, 160), (16, 40, 20), (16, 20, 20)])

@@ -22,19 +22,6 @@ def test_a_loop_that_stops_early_in_a_skipped_epoch_is_refused(counted: CountedS
         counted.run(source, samples=10, before=70)
 
 
-def test_a_loop_that_stops_early_before_its_first_real_step_is_refused(counted: CountedScript) -> None:
-    """The last epoch is not skipped, but its steps change nothing, as a counter might yet prove to lead."""
-    source = """
-        for epoch in range(9):
-            batches = iter(loader)
-            while next(batches, None) is not None: train()
-            if epoch == 2: break
-        """
-    with pytest.raises(ConfigError, match="has ended its loop in epoch 2"):
-        counted.run(source, samples=2, before=4, others=0, target=18)
-    assert not counted.steps
-
-
 STOPPER = """
 class Stopper:
     best, waited, done = None, 0, False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import pickle
+import py_compile
 import runpy
 import subprocess
 import sys
@@ -15,11 +16,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from adpsgd_node.auto.counters import hooks, rewriting, site
+from adpsgd_node.auto.loops import hooks, rewriting
+from adpsgd_node.auto.loops.script_state import LEAVABLE, SCRIPT
 from adpsgd_node.auto.original_code import patch_numba
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.settings.auto_options import AutoOptions
 
+UNCHECKED = py_compile.PycInvalidationMode.UNCHECKED_HASH
 COUNTING = '''"""The docstring."""
 from __future__ import annotations
 
@@ -35,25 +38,25 @@ def count(x, limit: int):
 
 
 @pytest.fixture(autouse=True)
-def forget_sites():
-    yield
-    for table in (site.SITES, site.SCRIPT.sites, rewriting.SOURCES):
+def forget_loops():
+    for table in (LEAVABLE, SCRIPT.rounds, rewriting.SOURCES):
         table.clear()
+    yield
+    rewriting.SOURCES.clear()
 
 
 @pytest.fixture
 def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """Return a function that writes a module, and imports it as under `--auto` with these counters."""
+    """Return a function that writes a module, and imports it as under `--auto` with these values of `--batches`."""
     monkeypatch.setattr(SourceFileLoader, "get_code", SourceFileLoader.get_code, raising=False)
     monkeypatch.setattr(sys, "dont_write_bytecode", False)
     monkeypatch.setattr(hooks, "is_compiling", torch.compiler.is_compiling)
-    site.SITES.clear()  # other tests of this process may have rewritten code
 
-    def load(source: str | bytes, *counter: str, folder: str = "project") -> types.ModuleType:
+    def load(source: str | bytes, *batches: str, folder: str = "project") -> types.ModuleType:
         (path := tmp_path / folder / "counting.py").parent.mkdir(exist_ok=True)
         path.write_bytes(source.encode() if isinstance(source, str) else source)
         monkeypatch.syspath_prepend(path.parent)
-        monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(counter=counter).encode())
+        monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(batches=batches).encode())
         rewriting.rewrite_imports()
         return importlib.import_module("counting")
 
@@ -63,7 +66,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_a_rewritten_module_keeps_its_results_and_docstrings_and_has_no_pyc(load, tmp_path: Path) -> None:
     module = load(COUNTING)
-    assert {one.variable for one in site.SITES.values()} == {"i", "n"}
+    assert len(LEAVABLE) == 1
     assert module.count(torch.zeros(()), 3) == 4
     assert (module.__doc__, module.count.__doc__) == ("The docstring.", "Its own docstring.")
     assert type(module.__loader__) is SourceFileLoader
@@ -72,20 +75,19 @@ def test_a_rewritten_module_keeps_its_results_and_docstrings_and_has_no_pyc(load
 
 
 def test_an_ordinary_pyc_is_not_read(load, tmp_path: Path) -> None:
-    load(COUNTING, "none")
-    assert not site.SITES
-    (cached,) = tmp_path.rglob("*.pyc")
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project/counting.py").write_text(COUNTING)
+    cached = Path(py_compile.compile(str(tmp_path / "project/counting.py"), invalidation_mode=UNCHECKED))
     written = cached.read_bytes()
-    del sys.modules["counting"]
     load(COUNTING)
-    assert site.SITES
+    assert LEAVABLE
     assert cached.read_bytes() == written
 
 
-@pytest.mark.parametrize(("counter", "sites"), [((), 0), (("n",), 0), (("counting:n",), 2)])
-def test_an_installed_module_is_rewritten_only_if_it_is_named(load, counter: tuple, sites: int) -> None:
-    load(COUNTING, *counter, folder="site-packages")
-    assert len(site.SITES) == sites
+@pytest.mark.parametrize(("batches", "loops"), [((), 0), (("n",), 0), (("counting:n",), 1)])
+def test_an_installed_module_is_rewritten_only_if_it_is_named(load, batches: tuple, loops: int) -> None:
+    load(COUNTING, *batches, folder="site-packages")
+    assert len(LEAVABLE) == loops
 
 
 def test_a_traceback_has_the_lines_of_the_source(load) -> None:
@@ -97,7 +99,7 @@ def test_a_traceback_has_the_lines_of_the_source(load) -> None:
 def test_a_source_in_another_encoding_with_windows_line_ends_is_rewritten(load) -> None:
     source = "# coding: latin-1\nn = 0\nfor i in range(3):\n    n += 1; text = 'é'.upper()\n".replace("\n", "\r\n")
     module = load(source.encode("latin-1"))
-    assert (module.n, module.text, len(site.SITES)) == (3, "É", 2)
+    assert (module.n, module.text, len(LEAVABLE)) == (3, "É", 1)
 
 
 def test_a_syntax_error_is_pythons_own(load) -> None:
@@ -123,12 +125,6 @@ for i in numbers:
     assert (module.found, module.text) == ([(2, "Y"), "else", 1, 3, 1], "XY")
 
 
-def test_a_loop_that_is_too_fast_to_train_is_left_alone(load, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(site, "BURST_S", 1000.0)
-    assert load("n = 0\nfor i in range(10_000):\n    n += divmod(i, i + 1)[0] + 1\n").n == 10_000
-    assert [(one.retired, one.counted) for one in site.SITES.values()] == [(True, site.BURST)]
-
-
 def test_torch_compile_builds_one_graph_and_counts_nothing(load) -> None:
     graphs = []
     compiled = torch.compile(
@@ -136,7 +132,7 @@ def test_torch_compile_builds_one_graph_and_counts_nothing(load) -> None:
     )
     assert [compiled(torch.zeros(()), 3).item() for _ in range(3)] == [4, 4, 4]
     assert len(graphs) == 1
-    assert not site.SCRIPT.sites
+    assert not SCRIPT.rounds
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -157,7 +153,7 @@ def test_deciding_whether_to_rewrite_a_module_imports_no_further_module() -> Non
     """From Python 3.12 on, `sysconfig` fails if the import that it makes at its first call leads to another call."""
     program = """
 import sys
-from adpsgd_node.auto.counters.rewriting import rewrite_imports
+from adpsgd_node.auto.loops.rewriting import rewrite_imports
 rewrite_imports()
 before = set(sys.modules)
 import colorsys
@@ -167,9 +163,9 @@ print(*set(sys.modules) - before)
     assert done.stdout.split() == ["colorsys"]
 
 
-@pytest.mark.parametrize(("name", "sites"), [("__main__", {"i", "n"}), ("settings", set())])
+@pytest.mark.parametrize(("name", "loops"), [("__main__", 1), ("settings", 0)])
 @pytest.mark.parametrize("as_module", [False, True])
-def test_an_installed_file_is_rewritten_if_runpy_runs_it_as_main(tmp_path, monkeypatch, as_module, name, sites) -> None:
+def test_an_installed_file_is_rewritten_if_runpy_runs_it_as_main(tmp_path, monkeypatch, as_module, name, loops) -> None:
     (path := tmp_path / "site-packages" / "recipe.py").parent.mkdir()
     path.write_text(COUNTING)
     monkeypatch.syspath_prepend(path.parent)
@@ -177,4 +173,4 @@ def test_an_installed_file_is_rewritten_if_runpy_runs_it_as_main(tmp_path, monke
     rewriting.rewrite_main_files()
     ran = runpy.run_module("recipe", run_name=name) if as_module else runpy.run_path(str(path), run_name=name)
     assert (ran["__file__"], ran["count"](torch.zeros(()), 3)) == (str(path), 4)
-    assert {found.variable for found in site.SITES.values()} == sites
+    assert len(LEAVABLE) == loops
