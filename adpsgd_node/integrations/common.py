@@ -95,6 +95,30 @@ def follow_fraction(
     follow(scheduler, current_step)
 
 
+def stretch_schedule(scheduler: Any, where: Callable[[], RunSteps], steps: int, setting: str) -> None:
+    """Stretch or compress a schedule that cannot be rebuilt, so that its `steps` cover the length of the training.
+
+    Warns if the warm-up becomes much shorter than the script has written it.
+
+    where: returns the position and the length of the training.
+    steps: the number of steps for which the schedule was written.
+    setting: how the script sets `steps`, as a template for the warning, such as `Trainer(max_steps={})`.
+    """
+    rising, length = _warm_up(scheduler, steps), where().length
+    if rising and 0 < length < steps / 2:
+        warn(
+            f"the learning rate's warm-up of {rising} steps is cut to {max(1, rising * length // steps)}: its "
+            f"schedule was written for {steps} steps, but all nodes together make only {length} steps in this "
+            f"run. Set {setting.format(length)}, and write the schedule for {length} steps"
+        )
+
+    def stretched() -> RunSteps:
+        run = where()
+        return RunSteps(run.done * steps // (run.length or steps), steps)
+
+    follow(scheduler, stretched)
+
+
 def _warm_up(scheduler: Any, steps: int) -> int:
     """Return for how many steps a schedule rises from its start."""
     factors = plain_scheduler(scheduler).lr_lambdas
@@ -161,6 +185,10 @@ class ScriptLimit:
         """Whether the run has a target, and that target is below the Trainer's limit or the limit is not known."""
         target = self._loop.progress().weighted_target
         return target > 0 and (not self._steps or target * _TOLERANCE < self._samples)
+
+    def end(self) -> int:
+        """Return the run's progress at which the training ends; 0 if it has no end."""
+        return self._samples if self._is_below_target() else self._loop.run().target or self._samples
 
     def progress(self) -> Progress:
         """Return the run's progress, with the Trainer's limit as its target if the limit is lower."""

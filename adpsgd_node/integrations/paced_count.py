@@ -1,0 +1,113 @@
+"""Make a Trainer's count of steps follow the run, so that the count takes every value that it takes on one machine.
+
+The steps that other nodes train are dry. A divided step is only a part of one machine's step, so it counts only if the
+run has come as far. The count is of steps of this node's own batch, also if the run's reference batch is another.
+"""
+
+from __future__ import annotations
+
+from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.steps import RunSteps
+from adpsgd_node.integrations.common import ScriptLimit
+from adpsgd_node.trainer.drivers.framework import TrainerDriver
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.pacer import Pacer
+
+
+class PacedCount:
+    """Paces one Trainer. Each `count` is its number of completed steps. All ranks make the same calls."""
+
+    def __init__(self, loop: Loop, limit: ScriptLimit) -> None:
+        """Create it after `follow_loader`, and before the Trainer's first pass."""
+        self.head_start = 0
+        """Steps by which the count is ahead of the run's, as after a checkpoint of another run, or a larger batch."""
+        self._loop = loop
+        self._limit = limit
+        self._pacer = Pacer(loop)
+
+    # Counts and positions
+
+    def position(self, count: int) -> int:
+        """Return the samples that one machine has trained at a count."""
+        return self._loop.steps.samples_at(max(0, count - self.head_start), 1.0)
+
+    def run_count(self) -> int:
+        """Return the count of a Trainer that is level with the run."""
+        run = self._loop.run()
+        return self.head_start + self._loop.steps.steps_at(run.progress - run.unearned, 1.0)
+
+    def last_count(self) -> int:
+        """Return the count at the end of the training, which may change with the run's target; 0 if it has no end."""
+        end = self._limit.end()
+        return end and self.head_start + self._loop.steps.steps_at(end - 1, 1.0) + 1
+
+    def is_over(self, count: int) -> bool:
+        """Return whether the Trainer is at its last count, or level with a run that has ended before its target."""
+        last, run = self.last_count(), self._loop.run()
+        has_ended_early = run.ended and not 0 < run.target <= run.progress
+        return 0 < last <= count or (has_ended_early and count >= self.run_count())
+
+    def schedule(self, count: int) -> RunSteps:
+        """Return the position and the length that a schedule has at a count, in the steps that the script means."""
+        run = self._limit.run_steps()
+        return RunSteps(self._loop.steps.steps_at(self.position(count)), run.length if run else 0)
+
+    # Steps
+
+    def begin_step(self, count: int, *, end: int = 0, can_repeat: bool = True) -> Turn:
+        """Decide whether the step after `count` steps is dry. Otherwise prepare the node for the step's batches.
+
+        end: the count at the end of the present epoch; 0 if there is none.
+        can_repeat: whether the step may be dry. An epoch's first step must not, as it begins the epoch's pass.
+        """
+        loop = self._loop
+        turn = self._pacer.turn(self.position(count), end=end and self.position(end), can_repeat=can_repeat)
+        if turn is Turn.IDLE:
+            loop.skip_step(catching_up=not loop.steps.made)
+        return turn
+
+    def begin_iteration(self, count: int, *, is_dry: bool, is_divided: bool = False) -> None:
+        """Begin a micro-batch of the step after `count` steps."""
+        steps = self._loop.steps
+        if is_dry:
+            self._loop.between_batches()
+        else:
+            # A whole step always counts, so extra samples must not leave the run behind its end.
+            steps.least = 0 if is_divided or steps.least_weight < 1 else self.position(count + 1)
+        ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
+
+    @property
+    def remembers(self) -> bool:
+        """Whether a dry step may follow the present one, which must then keep its batch."""
+        return self._pacer.remembers
+
+    def end_step(self, count: int, *, is_divided: bool) -> bool:
+        """End a step before the script's callbacks see it. Return whether it counts, so that `count` is reached."""
+        ITERATIONS.pause()
+        loop, steps, run = self._loop, self._loop.steps, self._loop.run()
+        if steps.no_op or run.ended:
+            return True
+        position, size = self.position(count), loop.epoch_samples
+        if not is_divided and steps.least_weight == 1:
+            # The node would not get the samples that the run still lacks, once its Trainer has ended.
+            return loop.passes.shape is None or not run.progress < run.target <= position
+        # The step that the run is in may count already, unless it would end an epoch or the training.
+        is_last = 0 < run.target <= position or (size > 0 and not position % size)
+        return count <= self.run_count() + (not is_last)
+
+    # Passes
+
+    def skip_to(self, epoch: int) -> None:
+        """Note that the Trainer is about to go on to an epoch without any step. The script's files are kept."""
+        assert isinstance(self._loop.driver, TrainerDriver), "the callback has set it"
+        self._loop.driver.epoch = epoch
+        if self._loop.memory.is_watching:
+            self._loop.memory.before_step(trains=False, skips=True)
+
+    def end_pass(self) -> None:
+        """End the training pass as the count has reached its epoch's end. The nodes may agree on their model here."""
+        passes = self._loop.passes
+        if (this := passes.current) is not None and not this.closed:
+            passes.finish()  # puts back the batch that a wrapper of the loader has read ahead
+            self._loop.end_pass(this)
