@@ -12,9 +12,10 @@ A patch that fails is noted in `lost_features`. What happens next depends on how
 In both cases, `choice` finds the model from the parameters of the script's optimizers, and `saved_models` watches the
 files that the script writes, and whether they have the `agreed_weights`.
 
-In a plain loop, `counters` makes the script's own step counter follow the run. If the batches come from no DataLoader,
-the script joins at its first step (`without_loader`), and `batches` shares a reader that `--batches` names. Both
-`counters` and `batches` rewrite the script, which `original_code` hides from libraries that read bytecode.
+A plain loop makes all its iterations, and `pace` decides which of them are dry. `loops` reads the run's length from the
+script's loops, and finishes the node at their end. If the batches come from no DataLoader, the script joins at its
+first step (`without_loader`), and `batches` shares a reader that `--batches` names. Both `loops` and `batches` rewrite
+the script, which `original_code` hides from libraries that read bytecode.
 
 A script that trained unnoticed would give each node a model of its own. So training that `--auto` cannot follow is
 refused: in a child process (`children`), by Keras, or without an optimizer of torch (`foreign_updates`). The

@@ -114,7 +114,7 @@ def _run_file(script: str, *, rewrites: bool) -> None:
     `runpy.run_path` gives both the same value. It also takes the script's module out of `sys.modules` at its end, so
     that exit handlers and threads could no longer pickle the script's classes.
 
-    rewrites: whether the script's counters are to follow the run.
+    rewrites: whether the script's loops are to report their rounds and their end.
     """
     path = os.path.join(os.getcwd(), script)  # not normalized, as in Python: "link/.." need not be the current folder
     loader = (SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader)("__main__", path)

@@ -20,7 +20,6 @@ from torch.optim import Optimizer
 from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError, DataMismatchError, SchemaMismatchError
 from adpsgd_node.source.outer_loops import Calls, present_calls
-from adpsgd_node.trainer.checkpoint.optimizer_state import note_loaded
 from adpsgd_node.trainer.data.data_watch import joining_with
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.join import join
@@ -212,7 +211,6 @@ def note_created(optimizer: Optimizer) -> None:
     """Record an optimizer that the script has just created."""
     _created[optimizer] = [weakref.ref(one) for one in parameters_of(optimizer) if one.requires_grad]
     _origins[optimizer] = present_calls()
-    optimizer.register_load_state_dict_post_hook(note_loaded)
 
 
 def creation_of(optimizer: Optimizer) -> Calls:

@@ -20,7 +20,7 @@ from adpsgd_node.trainer.reporting.warning import tell_daemon
 from adpsgd_node.wire.script_warning import Purpose
 
 FIRST_STEPS = 8
-"""Steps after which the summary is shown. Counters and accumulation have usually proven themselves by then."""
+"""Steps after which the summary is shown. The loop's length and its accumulation have usually shown by then."""
 FIRST_S = 60.0
 """Time after which a script with slow steps gets its summary, at the end of a step."""
 UPDATE_S = 2.0
@@ -102,8 +102,6 @@ class Summary:
     def _target(self) -> str:
         loop = self._loop
         samples, size = self._target_samples(), loop.epoch_samples
-        if not samples and loop.check.has_fixed_epochs:
-            return "none, as each node makes all steps of the script"
         if not samples and size:
             return (
                 "not yet known. If the loop saves the final model, start the nodes with --epochs N, where N is the "
@@ -128,7 +126,7 @@ class Summary:
     def _differences(self) -> str:
         loop = self._loop
         agrees = loop.agreement.is_on and loop.epoch_samples and not loop.driver.counts_steps
-        usual = "with several nodes, each script sees only its part of the batches, and "
+        usual = "steps that other nodes train repeat the last batch and loss; each script "
         usual += "has its own weights until an epoch ends" if agrees else "validates its own weights"
         if place := self._subject.repetition.place:
             return f"{usual}. The nodes share only the first model: if {place} trains more, each node does that alone"

@@ -117,7 +117,7 @@ def encode_run(record: RunRecord) -> bytes:
         "divide": state.divide,
         "real_target": int(state.real_target),
         "plateau": state.plateau and asdict(state.plateau),
-        "follows_counters": int(state.follows_counters),
+        "follows_counters": int(state.expects_reference),  # the key that releases have stored
         "reference_batch": state.reference_batch,
         "reference_rate": state.reference_rate,
         "reference_epoch_steps": state.reference_epoch_steps,
@@ -165,7 +165,7 @@ def decode_run(data: bytes) -> RunRecord:
             divide=_mode(read, "divide"),
             real_target=bool(read.count("real_target", 1)),
             plateau=_plateau(read.inner("plateau")),
-            follows_counters=bool(read.count("follows_counters", 1)),
+            expects_reference=bool(read.count("follows_counters", 1)),
             reference_batch=read.count("reference_batch", MAX_COUNT),
             reference_rate=abs(read.number("reference_rate")),
             reference_epoch_steps=read.count("reference_epoch_steps", MAX_COUNT),

@@ -1,7 +1,7 @@
 """Turn an expression of the script into a function of its counter, to learn its result for values yet to come.
 
-`(step + 1) % args.every == 0` becomes `lambda n: (n + 1) % 500 == 0`. The parts without the counter are evaluated once,
-in the script's frame. See `values` for what they may contain.
+`step + 1 >= args.max_steps` becomes `lambda n: n + 1 >= 500`. The parts without the counter are evaluated once, in
+the script's frame. See `values` for what they may contain.
 """
 
 from __future__ import annotations
@@ -71,16 +71,13 @@ class Formula:
         """Return the present values of the parts without the variable."""
         return tuple(as_numbers(value_of(one, namespace)) for one in self._constants)
 
-    def function(self, constants: tuple[Any, ...], offset: int = 0) -> Callable[[int], object]:
-        """Return the function of the counter, for which an error counts as False.
-
-        offset: by how much the variable exceeds the counter, as in the call `save_if_due(step + 1)`.
-        """
+    def function(self, constants: tuple[Any, ...]) -> Callable[[int], object]:
+        """Return the function of the counter, for which an error counts as False."""
         evaluate = self._bind(*constants)
 
         def holds(value: int) -> object:
             try:
-                return evaluate(value + offset)
+                return evaluate(value)
             except (ArithmeticError, TypeError, ValueError, NameError, AttributeError):  # as for `step % None`
                 return False
 

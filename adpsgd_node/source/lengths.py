@@ -1,4 +1,4 @@
-"""Find where a script relies on `len(loader)`, although a pass is shorter when the nodes share the epoch.
+"""Find where a script that calls `join` relies on `len(loader)`, although its pass is only a part of the epoch.
 
 Most uses of that length are harmless, and Python does not tell an object what its length is used for. So these
 functions read the statements that are running. They find only the usual spellings, and cause nothing but warnings.
@@ -15,14 +15,11 @@ from typing import Any
 
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.loops import is_named_for_epochs, range_bounds
-from adpsgd_node.source.syntax import key_of, walk
+from adpsgd_node.source.syntax import walk
 from adpsgd_node.source.values import MAX_WRAPPERS, UNKNOWN, attributes_of
 
 _INNER = ("base_dataloader", "_dataloader", "loader", "iterable", "dataset")
 """Attributes in which wrappers keep a loader, and a loader its data set."""
-
-SCALED: dict[str, str] = {}
-"""The keys of the divisors that `auto/means` scales by the node's share, each with the key of the sum's loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,10 +57,7 @@ class EpochLength:
 
 
 def mean_over_epoch(length: EpochLength) -> str | None:
-    """Return where the script divides a sum over the current pass by an epoch's length that is not `SCALED`.
-
-    Call it at the pass's end.
-    """
+    """Return where the script divides a sum over the current pass by an epoch's length. Call it at the pass's end."""
     for frame in running_frames():
         summed = {ast.unparse(target) for target in _changed_by(frame.statement)}
         inside = set(walk(frame.statement.body)) if isinstance(frame.statement, ast.For) else set()
@@ -72,8 +66,6 @@ def mean_over_epoch(length: EpochLength) -> str | None:
                 continue
             total, divisor = (node.left, node.right) if isinstance(node, ast.BinOp) else (node.target, node.value)
             if node in inside or node.lineno < frame.statement.lineno or not length.is_given_by(divisor, frame):
-                continue
-            if SCALED.get(key_of(frame.scope.file, divisor)) == key_of(frame.scope.file, frame.statement):
                 continue
             is_of_pass = any(isinstance(part, ast.expr) and ast.unparse(part) in summed for part in ast.walk(total))
             if is_of_pass or frame.statement.lineno <= node.lineno <= (frame.statement.end_lineno or 0):

@@ -1,4 +1,4 @@
-"""Read from a function's source which values of a counter it waits for, and at which value it leaves its loops."""
+"""Read from a function's source which loops it has, and at which value of a counter it leaves them."""
 
 from __future__ import annotations
 
@@ -22,29 +22,8 @@ from adpsgd_node.source.syntax import (
     walk,
 )
 
-_OPPOSITE: dict[type[ast.cmpop], type[ast.cmpop]] = {
-    ast.NotEq: ast.Eq,
-    ast.NotIn: ast.In,
-    ast.Gt: ast.LtE,
-    ast.GtE: ast.Lt,
-}
-"""For a comparison that mostly holds, the one that holds for the few values which the script waits for."""
-
 AROUND_TRAINING: set[ast.AST] = set()
 """The loops and functions of which one round or call has the run's whole training; see `outer_loops`."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Test:
-    """An expression that may hold for a few values of a counter, such as `step % 100 == 0`."""
-
-    expression: ast.expr
-    variables: list[str]
-    modulo: ast.BinOp | None
-    """The `n % k` in the expression; None if it has no period."""
-    line: int
-    branch: Sequence[ast.stmt]
-    """The statements that depend on the test; empty if they are not known."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -91,19 +70,6 @@ class Scope:
         """Return an expression with the definitions of the names that its loop, or else its function, computes."""
         loops = self.loops_at(expression.lineno)
         return inlined(expression, self.definitions(loops[0] if loops else self.node))
-
-    @functools.cached_property
-    def tests(self) -> list[Test]:
-        """All tests in the scope with the variables of which they are formulas."""
-        found = []
-        for node in walk(self.node.body):
-            is_branch = isinstance(node, ast.If | ast.While | ast.IfExp)
-            whole = node.test if is_branch else getattr(node, "value", None) if isinstance(node, ast.stmt) else None
-            branch = node.body if isinstance(node, ast.If) else ()
-            for test in _awaited(self.inlined(whole), is_condition=is_branch) if whole else ():
-                names = [name for name in variables(test) if is_formula(test, name)]
-                found.append(Test(test, names, modulo_in(test), node.lineno, branch))
-        return found
 
     def _definitions(self, region: Loop | ast.Module | Function) -> dict[str, ast.expr]:
         """Return the names that a loop or function assigns exactly once, each with its expression."""
@@ -163,26 +129,6 @@ def _guards(statements: Sequence[ast.stmt], flags: set[str], outer: Guards, *, b
                 yield outer
             case ast.Return():
                 yield outer
-
-
-def _awaited(expression: ast.expr, *, is_condition: bool) -> Iterator[ast.expr]:
-    """Yield the tests in an expression, each in the form that holds for the values which the script waits for.
-
-    is_condition: whether the expression's truth value is taken, so that `n % k` is a test by itself.
-    """
-    match expression:
-        case ast.BoolOp(_, values):
-            yield from (test for value in values for test in _awaited(value, is_condition=True))
-        case ast.UnaryOp(ast.Not(), operand):
-            yield from _awaited(operand, is_condition=True)
-        case ast.BinOp(_, ast.Mod()) if is_condition:
-            yield ast.Compare(expression, [ast.Eq()], [ast.Constant(0)])
-        case ast.Compare(left, [kind], [right]):
-            if modulo_in(expression) or isinstance(kind, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
-                yield ast.Compare(left, [_OPPOSITE.get(type(kind), type(kind))()], [right])
-        case ast.Call(_, arguments, keywords):
-            values = [*arguments, *(one.value for one in keywords)]
-            yield from (test for value in values for test in _awaited(value, is_condition=False))
 
 
 def _limited(expression: ast.expr) -> list[str]:

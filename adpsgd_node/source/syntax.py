@@ -58,32 +58,6 @@ def _functions_in(file: str) -> dict[tuple[str, int], Function | None]:
     return found
 
 
-def outer_key(code: CodeType, name: str) -> tuple[str, str]:
-    """Return the key of a variable that functions share: the module, or the function, that has it, and its name."""
-    if name in code.co_cellvars:
-        return f"{code.co_filename}:{code.co_qualname}", name
-    if name in code.co_freevars:
-        owners = _enclosing_in(code.co_filename).get((code.co_qualname, code.co_firstlineno), {})
-        return f"{code.co_filename}:{owners.get(name, '')}", name
-    return code.co_filename, name
-
-
-@functools.cache
-def _enclosing_in(file: str) -> dict[tuple[str, int], dict[str, str]]:
-    """Return for each function of a file, by name and first line, the functions that have its closure's variables."""
-    if (tree := tree_of(file)) is None:
-        return {}
-    try:
-        with warnings.catch_warnings(action="ignore"):
-            queue = [(compile(tree, file, "exec", dont_inherit=True), dict[str, str]())]
-    except (SyntaxError, ValueError, RecursionError):
-        return {}
-    for code, owners in queue:
-        visible = owners | dict.fromkeys(code.co_cellvars, code.co_qualname)
-        queue += [(inner, visible) for inner in code.co_consts if isinstance(inner, CodeType)]
-    return {(code.co_qualname, code.co_firstlineno): owners for code, owners in queue}
-
-
 def quoted(file: str, line: int) -> str:
     """Return the beginning of a source line, for a message."""
     return f"`{linecache.getline(file, line).strip()[:100]}`"

@@ -97,12 +97,6 @@ def is_optimizer(thing: object) -> bool:
     return "param_groups" in attributes_of(thing) or _of_class(thing, "param_groups") is not UNKNOWN
 
 
-def optimizer_in(thing: object) -> Any:
-    """Return an optimizer itself, or the optimizer that an object such as a scheduler holds; else None."""
-    held = [thing, *attributes_of(thing).values()]
-    return next(filter(is_optimizer, [*held, *(one[0] for one in held if type(one) is list and one)]), None)
-
-
 def attributes_of(thing: object) -> dict[str, Any]:
     """Return an object's own attributes."""
     try:

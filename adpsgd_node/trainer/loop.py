@@ -164,7 +164,7 @@ class Loop:
         self.has_all_iterations = False
         """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
-        self.follows_counters = restored.follows_counters
+        self.expects_reference = restored.expects_reference
         self._skips_step = self._catches_up = False
         """`_skips_step`: whether the next step is a no-op; `_catches_up`: whether that is as the script is behind."""
         self._decisions = itertools.count(2)  # `begin_at` has the key with 1
@@ -425,7 +425,7 @@ class Loop:
         steps, convert = self.steps, functools.cache(functools.partial(self.steps.samples_at, count))
         return lambda: convert(steps.ratio if reference else steps.scale)
 
-    # A counter of the script that follows the run
+    # A loop that counts its steps
 
     def count_by_steps(self) -> None:
         """Fix the samples in a step of a script without a data set of known size, so that they convert to steps."""
@@ -696,7 +696,6 @@ class Loop:
             return False
         # Under `--auto`, the final averaging follows the last pass, unless the last evaluation may choose the model.
         finishes = self.driver.last_pass_has_ended and is_unchanged() and not self.host.keeps_best()
-        finishes &= not self.driver.ends_range_with_pass  # such a script asks for no batch after its last one
         if finishes or this.no_op or self.driver.counts_steps or self.is_leaving:
             self.agreement.skip_pass()
             return False

@@ -25,10 +25,8 @@ class LoopDriver(abc.ABC):
         """Whether the script has asked `should_stop`, and so ends with the run."""
         self.counts_steps = False
         """Whether the loop counts steps and no epochs."""
-        self.ends_range_with_pass = False
-        """Whether the script's loop over `range(len(loader))` ends with this node's part of each epoch."""
         self.has_counter = False
-        """Whether a counter of the script follows the run."""
+        """Whether the script's loop ends by a counter of steps whose limit the node has read."""
         self.has_left_loop = False
         """Whether the node has finished, and the script is known to have left its training loop."""
         self.start_is_open = False
@@ -108,7 +106,7 @@ class LoopDriver(abc.ABC):
         return False
 
     def counted(self) -> tuple[int, frozenset[str]]:
-        """Return the steps that the script's counters show, and their last names, if these follow the run."""
+        """Return the script's steps if it ends by a counter, and the last name of that counter."""
         return 0, frozenset()
 
     # The end

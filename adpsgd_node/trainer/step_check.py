@@ -12,9 +12,9 @@
 
 Each warning is shown once.
 
-Some habits give wrong results when nodes share the epochs: a *pass*, one iteration of the script over its loader, then
-has fewer batches than `len(loader)`, and a script makes only a part of the run's steps. The node finds these habits in
-the source (`source/lengths.py`, `source/loops.py`), and warns.
+A script that calls `join` makes only a part of the run's steps, and its *pass*, one iteration over its loader, has
+fewer batches than `len(loader)`. Some habits then give wrong results. The node finds these habits in the source
+(`source/lengths.py`, `source/loops.py`), and warns.
 """
 
 from __future__ import annotations
@@ -100,16 +100,16 @@ class StepCheck:
 
     def check_fixed_epochs(self) -> bool:
         """Warn if the running loops take `len(loader)` batches as an epoch, and return whether they do."""
-        this, driver = self._passes.current, self.driver
-        if self.has_fixed_epochs or this is None or driver.has_counter or driver.ends_range_with_pass:
+        this = self._passes.current
+        if self.has_fixed_epochs or this is None:
             return self.has_fixed_epochs
         if this.shape is not None and (found := epoch_by_length(_length_of(this))):
             self._steps.has_fixed_epochs = True
             self.note_all_steps()
             self.warn(
                 f"the script takes len(loader) batches as an epoch ({found}), however many of them other nodes train. "
-                "So each node makes all steps, and no time is saved, with any option. To share the steps, train in a "
-                "loop with `for batch in loader:`, or with a Trainer of Lightning or Transformers"
+                "So each node makes all steps, and no time is saved. To share the steps, train in a loop with "
+                "`for batch in loader:`, or leave out `join` and start the script with --auto"
             )
         return self.has_fixed_epochs
 
@@ -158,7 +158,7 @@ class StepCheck:
         if batches is not None:
             self._stray_steps = 0
             beyond = beyond and self._steps.no_op and passes.epoch > passes.epochs_at(run.target)
-            # A counter that follows the run needs a few no-op steps to reach the end of its loop.
+            # A loop that counts its steps may need a few more of them to reach its end.
             if beyond and not (self.driver.asks_to_stop or (self.driver.has_counter and passes.shape is None)):
                 self._warn_of_steps_after_end(run, "change nothing")
             elif not run.ended:

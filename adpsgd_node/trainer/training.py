@@ -59,8 +59,8 @@ class Restored:
     """The saved states of the random number generators, set after the first step; None if they get new seeds."""
     has_donor: bool = False
     """Whether the model is a copy of another node's."""
-    follows_counters: bool = True
-    """See `Go.follows_counters`."""
+    expects_reference: bool = True
+    """See `Go.expects_reference`."""
     edits: int = 0
     """See `Go.edits`."""
     other_script_folders: tuple[str, ...] = ()
@@ -84,7 +84,7 @@ class Restored:
         return replace(
             self,
             has_donor=bool(go.donor),
-            follows_counters=go.follows_counters,
+            expects_reference=go.expects_reference,
             edits=go.edits,
             other_script_folders=go.other_script_folders,
             saved_epochs=next(iter(go.saved_epochs), None),

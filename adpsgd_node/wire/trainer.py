@@ -278,8 +278,8 @@ class Go:
     """File with a peer's tensors that are not exchanged and differ from this model's. Load it; empty: none."""
     keeps_own: bool = False
     """Whether each node keeps the buffers at `Attach.own` as its own; otherwise they are averaged."""
-    follows_counters: bool = True
-    """Whether the counters of an unchanged script follow the run. See `RunState.follows_counters`."""
+    expects_reference: bool = True
+    """Whether the run has a reference batch, or will get one. See `RunState.expects_reference`."""
     edits: int = 0
     """How often this node has seen the run's script, modules, arguments or configuration change between two starts."""
     other_script_folders: Annotated[tuple[str, ...], many(_TEXT)] = ()

@@ -17,15 +17,16 @@ from torch.utils.data import DataLoader
 torch.set_num_threads(1)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-data, steps = torch.ones(634, 1), []
-optimizer.register_step_post_hook(lambda *_: steps.append(1))
+data, computed = torch.ones(634, 1), []
+model.weight.register_hook(lambda _: computed.append(1))
 loader = DataLoader(data, 4, shuffle=True)
 
 def loss_of(batch):
     return model(batch).square().mean() * 0 + 1
 
-def pause():
+def pause(_):
     time.sleep(0.01 if os.path.exists(sys.argv[1]) else 1)  # slow steps, until the test creates this file
+model.weight.register_hook(pause)
 """
 LOOP = f"""
 for epoch in range({EPOCHS}):
@@ -35,7 +36,7 @@ EPOCH = """
 def train_one_epoch(model, loader):
     rows, batches = len(data), len(loader)
     by_loader = by_stored = 0
-    steps.clear()
+    computed.clear()
     by_rows = torch.zeros(())
     for index, batch in enumerate(loader):
         loss = loss_of(batch)
@@ -43,9 +44,8 @@ def train_one_epoch(model, loader):
         by_loader += loss.item()
         by_stored += loss.item()
         by_rows += loss.detach() * len(batch)
-        pause()
     by_stored /= batches
-    return index + 1, len(steps), by_loader / len(loader), by_stored, by_rows.item() / rows
+    return index + 1, len(computed), by_loader / len(loader), by_stored, by_rows.item() / rows
 """
 PLAIN = "loss.backward(); optimizer.step(); optimizer.zero_grad()"
 ACCUMULATING = """(loss / 4).backward()
@@ -93,7 +93,6 @@ async def test_each_mean_of_a_constant_loss_is_that_loss(nodes: Nodes, form: str
         assert await node.ended() == 0, node.text()
         lines = [json.loads(line.partition("means ")[2]) for line in node.text().splitlines() if "] means [" in line]
         assert [means for _, _, *means in lines] == [pytest.approx([1, 1, 1])] * EPOCHS, node.text()
-        assert min(batches for batches, *_ in lines) < 120
+        assert [batches for batches, *_ in lines] == [159] * EPOCHS
+        assert min(computed for _, computed, *_ in lines) < 120
         assert not node.script_warnings()
-        if sharing == "--divide":
-            assert min(batches / steps for batches, steps, *_ in lines) < 3

@@ -51,7 +51,7 @@ async def test_a_stored_run_goes_on_with_the_counter_batches_and_rates_of_the_re
     node = start(nodes, "a", key)
     assert await end_of(node) == 0, node.text()
     assert counts_its_own_steps(node)
-    assert not read_run(output).state.follows_counters
+    assert not read_run(output).state.expects_reference
     steps, expected = steps_of(node), json.loads((STORED / "after.json").read_text())
     expected = expected[steps[0]["counter"] :]
     assert steps[0]["updates"] == expected[0]["updates"], "the optimizer's state is lost"
@@ -82,5 +82,5 @@ async def test_a_node_that_joins_the_stored_run_counts_its_own_steps_too(nodes: 
         await node.until(lambda node=node: steps_of(node) or node.process.poll() is not None, "a step", LOAD_LIMIT_S)
     gate.touch()
     assert [await end_of(node) for node in started] == [0, 0], "\n".join(node.text() for node in started)
-    assert not read_run(nodes.folder / "b").state.follows_counters
+    assert not read_run(nodes.folder / "b").state.expects_reference
     assert counts_its_own_steps(started[1])

@@ -8,8 +8,9 @@ here translate between the two. `trainer/loop.py` tells them what the script doe
 - `Steps` hears of each optimizer step. It counts the step's samples, and decides whether the step is a *no-op step*,
   which must change nothing. With such steps, a script gets through epochs that the run has trained already.
 - `SchedulerCalls` hears of each `step()` of a learning-rate scheduler, and finds where that scheduler would be on one
-  machine.
+  machine. Only a script that calls `join` needs that.
 
+`pace` chooses the dry steps of a script that makes all its iterations. `Passes` hears only of its real batches.
 `start` decides where in the run the loop begins, and `finish` names the reasons for which it ends.
 
 Each class reads the classes above it in this list, and writes only its own fields.
@@ -17,5 +18,5 @@ Each class reads the classes above it in this list, and writes only its own fiel
 The run's progress arrives as one number, `Run.progress`, which decides about epochs, schedules and the end. Which
 samples come next is a separate matter: `trainer/data/drawing.py` takes that position in the data from the daemon.
 
-`docs/internals/decisions/0014-the-run-follows-the-script.md` has the reasons for this design.
+`docs/internals/decisions/0024-dry-iterations.md` has the reasons for this design.
 """

@@ -19,8 +19,8 @@ nor a step that `GradScaler` skips distorts the position for long: the next call
 Batches that the script skips without a call, as after running out of memory, are part of the run's epoch. They move the
 position like the samples of other nodes.
 
-A call also counts once if the script's own counter follows the run, and each node makes the call as often as one
-machine does, as in `if step % 1000 == 0: scheduler.step()`. So it does if each node makes all steps of the script.
+A call counts once if each node makes all steps of the script. A script under `--auto` needs none of this, as it calls
+its schedulers in dry steps, too.
 """
 
 from __future__ import annotations
@@ -28,9 +28,8 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.steps import RunSteps, Steps
@@ -89,9 +88,7 @@ class SchedulerCalls:
         self.within_passes = self.between_passes = 0
         """Numbers of calls so far: `within_passes` during a pass, and `between_passes` between two passes."""
         self.visits = 0
-        """Number of calls at places that each node visits; see `Steps.is_visited_by_all`."""
-        self.is_resumed = self._is_active = False
-        """Whether `resume` was called, and whether the script had called the scheduler up to that epoch's last step."""
+        """Number of calls that each node makes as often as one machine; see `Steps.has_fixed_epochs`."""
         self.is_behind = False
         """Whether the first call has suggested that the run is beyond the script's own checkpoint."""
         self._steps = steps
@@ -160,13 +157,9 @@ class SchedulerCalls:
             self.visits += 1
             return
         if not self.within_passes and any(passes.sizes) and passes.may_be_between_passes:
-            if self.own_position and not (self.between_passes or self.is_resumed):
+            if self.own_position and not self.between_passes:
                 self.own_position -= self._repeated_epochs(self.own_position)
             self.between_passes += 1
-            return
-        # The scheduler must not be one of every step. One call may have come before the counter followed, at step 0.
-        if steps.is_visited_by_all and self.within_passes <= 1 and steps.tried > self._tried + 1:
-            self.visits += 1
             return
         clock, left_out, self._left_out = passes.clock, steps.left_out_batches - self._left_out, steps.left_out_batches
         if steps.tried == self._tried and 0 < (clock - self._clock) * steps.divisor < steps.accumulation - 0.5:
@@ -193,43 +186,6 @@ class SchedulerCalls:
                 self._usual = self._median()
                 samples = steps.samples_every(self._usual.batches, run)
         self._update_position(samples, run)
-
-    def state(self, run: Run) -> dict[str, Any]:
-        """Return what `resume` needs, as plain values. Call it at the end of an epoch."""
-        steps = self._steps
-        is_active = bool(self._window) and steps.passes.clock - self._clock < self._usual.batches
-        others = self._others if is_active else steps.of_others(run)
-        return {
-            "calls": (self.within_passes, self.between_passes, self.visits),
-            "start": (self.own_position, self.has_offset),
-            "interval": (self._usual.batches, self._usual.calls, self._counts_batches),
-            "position": (self._position, steps.scale),
-            "progress": others + int(steps.least_weight * steps.samples),
-            "is_active": is_active,
-        }
-
-    def resume(self, state: Mapping[str, Any]) -> None:
-        """Go on from the `state` of an earlier start, as the script has left that epoch. It has made no step yet."""
-        steps, passes = self._steps, self._steps.passes
-        self.within_passes, self.between_passes, self.visits = state["calls"]
-        self.own_position, self.has_offset = state["start"]
-        batches, calls, self._counts_batches = state["interval"]
-        self._position, scale = state["position"]
-        self._usual, self._others, self._is_active = _Interval(batches, 0, calls), state["progress"], state["is_active"]
-        self._window = deque(replace(self._usual) for _ in range(min(self.within_passes, WINDOW)))
-        self._distances.extend([batches] * len(self._window))
-        self._own, self._settled = 0.0, (self._position - (self.own_position or 0) * self.has_offset) / scale
-        self._clock, self._tried, self._pass = passes.clock, steps.tried, passes.trained
-        self._began_before, self.is_resumed = False, True
-
-    def catch_up(self, run: Run) -> bool:
-        """Add the calls for what the run has trained after the epoch of `resume`; return False if there are none."""
-        ahead, samples = self._steps.of_others(run) - self._others, self._steps.samples_every(self._usual.batches, run)
-        if moves := self._is_active and ahead > 0 and samples > 0:
-            self._others += ahead
-            self._settled += self._usual.calls * ahead / samples
-            self._update_position(samples, run)
-        return moves
 
     def _update_position(self, samples: float, run: Run) -> None:
         """samples: those between two usual calls."""
@@ -285,7 +241,7 @@ class SchedulerCalls:
         declared, self._extra = steps.extra - self._extra, steps.extra
         if (others := steps.of_others(run) - self._others) < 0:
             # A schedule that is ahead of the run waits, but only for the script's own extra samples: `of_others` also
-            # dips while the daemon lags behind. Like a counter, the schedule does not wait for unearned samples.
+            # dips while the daemon lags behind. The schedule does not wait for unearned samples.
             allowed = run.unearned + int(AHEAD_STEPS * steps.divisor * steps.samples / (steps.made or 1))
             others = min(0, max(-declared, others + allowed)) if declared else 0
         self._clock, self._others = self._clock + batches, self._others + others

@@ -41,8 +41,6 @@ class Meaning(enum.Enum):
     """The loop counts epochs, so its schedule is usually derived from `len(loader)`."""
     LIKELY_REFERENCE = enum.auto()
     """The loop counts steps, whose number is usually a constant."""
-    OWN = enum.auto()
-    """The script's counter is the index of its batches."""
 
 
 class Steps:
@@ -81,12 +79,6 @@ class Steps:
         """The script's position at the end of its next step, if it makes all its iterations; else 0."""
         self.has_fixed_epochs = False
         """Whether the script takes `len(loader)` batches as an epoch, so that each node makes all its steps."""
-        self.is_visited_by_all = False
-        """Whether the script is at a place that each node visits as often as one machine.
-
-        The end of an epoch without a loader is such a place, if a counter follows the run. So is a branch that the
-        script takes every k-th step to change its state.
-        """
         self.awaited_at = -math.inf
         """The value of `tried` when a counter that follows the run last took a value with `n % k == r`."""
         self.owed = 0.0
@@ -125,7 +117,7 @@ class Steps:
         epoch_steps: the steps of the reference batch in an epoch; 0 if not known.
         counts_reference: whether the script's `length` shows that it means such steps; None if it shows nothing.
         """
-        if counts_reference is None or self.meaning is Meaning.OWN:
+        if counts_reference is None:
             counts_reference = self.meaning is Meaning.LIKELY_REFERENCE
         self.ratio, self.scale, self._reference_epoch_steps = ratio, ratio if counts_reference else 1.0, epoch_steps
         self.least_weight = weight if counts_reference and not self.has_epoch_limit else 1.0
@@ -297,8 +289,8 @@ class ExtraSamples:
     The weight rests on estimates of the other nodes' speed, which are wrong for a moment after a node has paused or
     died. So a step counts less only as far as the other nodes have really made up for it. The run then never advances
     more slowly than this node would alone: an epoch is complete after at most `len(loader)` batches, and a script never
-    runs out of epochs before the run's end. Nor does a counter that follows the run get ahead of it. Only a loop
-    without a limit of epochs lets the samples of a batch above the reference count less even so (`Steps.least_weight`).
+    runs out of epochs before the run's end. Only a loop without a limit of epochs lets the samples of a batch above the
+    reference count less even so (`Steps.least_weight`).
     """
 
     def __init__(self, steps: Steps) -> None:

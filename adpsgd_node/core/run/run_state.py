@@ -184,9 +184,9 @@ class RunState:
     """Whether `--samples` has set a target. That option counts real samples, so the gain only raises the rate."""
     plateau: Plateau | None = None
     """None if the script has no `ReduceLROnPlateau`, or has not called it yet."""
-    follows_counters: bool = False
-    """Whether the counters of an unchanged script show the run's step. The node that starts the run sets this. A
-    stored run without the field keeps its counters."""
+    expects_reference: bool = False
+    """Whether the run gets a `reference_batch`. The node that starts the run sets this. A stored run without the field
+    has trained without a reference, and goes on so."""
     reference_batch: int = 0
     """Samples in an optimizer step of the node that began the run, with gradient accumulation and over all its ranks.
     0: not known, as in a stored run without the field. `core.reference` says what follows from it."""
@@ -251,7 +251,7 @@ class RunState:
             divide=max(self.divide, other.divide),
             real_target=self.real_target or other.real_target,
             plateau=max(filter(None, (self.plateau, other.plateau)), default=None),
-            follows_counters=self.follows_counters or other.follows_counters,
+            expects_reference=self.expects_reference or other.expects_reference,
             reference_batch=reference.batch,
             reference_rate=reference.rate,
             reference_epoch_steps=reference.epoch_steps,
@@ -314,15 +314,16 @@ class RunState:
         """Return the state for a node that starts the run, or continues it from a checkpoint.
 
         fresh: the parameters are those of its own script, and nobody has trained the run before. Each node then keeps
-        its own buffers (`Buffers.OWN`), the script's seed decides the order of the samples, and its counters follow the
-        run. A run that continues keeps its rules. adascale, divide: whether a fresh run uses the gain, and divides.
+        its own buffers (`Buffers.OWN`), the script's seed decides the order of the samples, and its batch is the
+        reference. A run that continues keeps its rules.
+        adascale, divide: whether a fresh run uses the gain, and divides.
         """
         state = replace(self, begun_ms=self.begun_ms or now_ms)
         if fresh and not self.known:
             state = replace(state, buffers=Buffers.OWN, order_seed=max(self.order_seed, OPEN_SEED))
             state = replace(state, adascale=max(self.adascale, Mode.ON if adascale else Mode.OFF))
             state = replace(state, divide=max(self.divide, Mode.ON if adascale and divide else Mode.OFF))
-            state = replace(state, follows_counters=True)
+            state = replace(state, expects_reference=True)
         # A stored model without a record counts as a finish at revision 0, which must not end a run that trains.
         return state if self.target.revision or self.finished else state.with_target(0)
 
@@ -477,7 +478,7 @@ class Run:
         """
         state, known = self.state, self.state.reference
         was_waiting = state.begun_ms >= self.seedless_since_ms
-        if not ((self.is_founder or was_waiting) and state.follows_counters):  # a stored run may have no reference
+        if not ((self.is_founder or was_waiting) and state.expects_reference):  # a stored run may have no reference
             return
         if own.batch != known.batch and not self.is_founder:
             if own.batch < known.batch:

@@ -381,7 +381,7 @@ class TrainerHost:
             go = replace(go, edits=edits)
         if self._reference is not None:
             self._reference.show(model_buffer.header)
-        return replace(go, keeps_own=node.run.keeps_own, follows_counters=node.run.state.follows_counters)
+        return replace(go, keeps_own=node.run.keeps_own, expects_reference=node.run.state.expects_reference)
 
     async def _announce(self, origin: Origin) -> None:
         """Inform the peer that sent the model that this node has begun to train: the two then divide the samples."""

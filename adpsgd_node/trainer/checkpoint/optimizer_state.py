@@ -44,7 +44,6 @@ _HAND_SET = ("momentum", "betas", "dampening", *_CONSTANT)
 """Settings that scripts change by hand. In other entries of a group, some optimizers keep their own state."""
 
 _hand_set: weakref.WeakKeyDictionary[Optimizer, list[dict[str, object]]] = weakref.WeakKeyDictionary()
-_loaded: weakref.WeakKeyDictionary[Optimizer, list[dict[str, object]]] = weakref.WeakKeyDictionary()
 _given: weakref.WeakKeyDictionary[Optimizer, list[dict[str, str]]] = weakref.WeakKeyDictionary()
 """The given settings of each optimizer: for each parameter group, the text of each setting by name."""
 
@@ -75,20 +74,6 @@ def note_given(optimizers: Sequence[Optimizer], objects: Sequence[Any], *, resum
 def hand_set_of(optimizer: Optimizer) -> list[dict[str, object]]:
     """Return each group's momentum, weight decay and the like, as they were at `note_given`."""
     return _hand_set.get(optimizer, [])
-
-
-def note_loaded(optimizer: Optimizer) -> None:
-    """Note the settings that the script has loaded before it joins. This is a hook for `load_state_dict`."""
-    if optimizer not in _given:  # else this may be the node's checkpoint
-        keys = ("lr", *_HAND_SET)
-        _loaded[optimizer] = [
-            {key: group[key] for key in keys if _is_numeric(group.get(key))} for group in optimizer.param_groups
-        ]
-
-
-def loaded_of(optimizer: Optimizer) -> list[dict[str, object]]:
-    """Return each group's learning rate, momentum and the like, as they were at `note_loaded`; else nothing."""
-    return _loaded.get(optimizer, [])
 
 
 def given_of(optimizer: Optimizer) -> list[dict[str, str]]:

@@ -207,12 +207,6 @@ class Candidate:
         goal = min(run.done, run.length) if run.length and not self.calls.has_offset else run.done
         return max(0, goal - self._position)
 
-    def moves_its_count(self, *, counter_follows: bool) -> bool:
-        """Return whether a counter inside `step()` must not jump. The run moves either the counter or the scheduler."""
-        if counter_follows and not self.is_followed:
-            self.drop()
-        return self.is_followed
-
     def _on_call(self) -> Any:
         if is_moving() or any(one.is_followed for one in CALLING) or (self._script.steps.detached and not self.writes):
             self.drop()

@@ -1,7 +1,8 @@
 """Give a script's optimizers the learning rates of one machine at the run's progress, or warn that they have others.
 
-The script steps its schedulers as on one machine. `SchedulerCalls` turns those calls into a *position*: the number of
-steps that the scheduler would have made on one machine. A `Follower` then moves the scheduler there.
+A script that makes all its iterations has these rates by itself, and only a `ReduceLROnPlateau` is shared. A script
+that calls `join` makes only its own steps. `SchedulerCalls` turns its calls of a scheduler into a *position*: the
+number of steps that the scheduler would have made on one machine. A `Follower` then moves the scheduler there.
 
 Whether a scheduler counts steps or epochs shows in when it is called: within a *pass*, which is one iteration of the
 script over its loader, or between two passes. A script goes through an epoch that the run has trained already with a
@@ -75,7 +76,7 @@ class Rates:
         self.by_progress = False
         """Whether the script has named a scheduler of another class, so that rates set by hand cause no warning."""
         self.counts_own_steps = False
-        """Whether the script was seen to set a rate by its own steps, and no counter is known that would mend this."""
+        """Whether the script was seen to set a rate by its own steps."""
         self.has_all_iterations = False
         """Whether the script calls its schedulers in the steps of other nodes, too, so that none needs to be moved."""
         self.has_plateau = False
@@ -115,19 +116,11 @@ class Rates:
         new = [calls for one, calls in self._calls.items() if isinstance(one.scheduler, LRScheduler)]
         # Before its first call, only the record of the script's saves shows that the run has gone on.
         is_old = not (self._steps.tried or self._restored.saved_epochs is None or self._restored.is_at_save)
-        new = [
-            calls for calls in new if calls.is_behind or not ((calls.own_position and not is_old) or calls.is_resumed)
-        ]
+        new = [calls for calls in new if calls.is_behind or not calls.own_position or is_old]
         if not self._steps.tried:
             return bool(new)
         is_unmeasured = any(calls.within_passes and not calls.measured for calls in new)
         return self._steps.tried == 1 and (is_unmeasured or self._foreign.unproven)
-
-    @property
-    def moves_within_epochs(self) -> bool:
-        """Whether the run may move the learning rate at any step, by a schedule of steps or a shared plateau."""
-        by_steps = any(calls.within_passes for calls in self._calls.values())
-        return by_steps or bool(self._others or self._foreign.followed)
 
     def follow(self, scheduler: Any) -> None:
         """Follow a scheduler that the script has given to `node.follow`.
@@ -287,14 +280,11 @@ class Rates:
         """Warn if the script has changed a rate by its own count of steps."""
         if (optimizer := self._by_own_steps()) is None or self._check.driver.explains_rate():
             return
-        self.counts_own_steps = not self._check.driver.has_counter
-        if self._check.driver.has_counter:
-            advice = "compute the learning rate in the loop, from the counter that shows the run's step"
-        else:
-            advice = "compute the learning rate from `for step in node.steps(N)` or from node.progress.fraction"
+        self.counts_own_steps = True
         self._warn(
             f"the learning rate of {type(optimizer).__name__} is set by hand, or by a scheduler that adpsgd-node "
-            f"cannot follow, so it counts this node's steps, and the schedule ends half-way: {advice}"
+            f"cannot follow, so it counts this node's steps, and the schedule ends half-way: compute the learning rate "
+            "from `for step in node.steps(N)` or from node.progress.fraction"
         )
 
     def after_step(self, pause_s: float) -> None:

@@ -142,7 +142,7 @@ class PingRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., target: _Optional[str] = ..., target_boot: _Optional[int] = ..., target_address: _Optional[str] = ...) -> None: ...
 
 class RunState(_message.Message):
-    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed", "adascale", "real_target", "lost_extra", "plateau", "follows_counters", "reference_batch", "reference_rate", "reference_epoch_steps", "reference_steps", "reference_rows", "divide", "had")
+    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed", "adascale", "real_target", "lost_extra", "plateau", "expects_reference", "reference_batch", "reference_rate", "reference_epoch_steps", "reference_steps", "reference_rows", "divide", "had")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGUN_MS_FIELD_NUMBER: _ClassVar[int]
     TARGET_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -166,7 +166,7 @@ class RunState(_message.Message):
     REAL_TARGET_FIELD_NUMBER: _ClassVar[int]
     LOST_EXTRA_FIELD_NUMBER: _ClassVar[int]
     PLATEAU_FIELD_NUMBER: _ClassVar[int]
-    FOLLOWS_COUNTERS_FIELD_NUMBER: _ClassVar[int]
+    EXPECTS_REFERENCE_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_BATCH_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_RATE_FIELD_NUMBER: _ClassVar[int]
     REFERENCE_EPOCH_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -197,7 +197,7 @@ class RunState(_message.Message):
     real_target: bool
     lost_extra: int
     plateau: Plateau
-    follows_counters: bool
+    expects_reference: bool
     reference_batch: int
     reference_rate: float
     reference_epoch_steps: int
@@ -205,7 +205,7 @@ class RunState(_message.Message):
     reference_rows: int
     divide: Adascale
     had: _containers.RepeatedCompositeFieldContainer[EpochSpan]
-    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ..., adascale: _Optional[_Union[Adascale, str]] = ..., real_target: bool = ..., lost_extra: _Optional[int] = ..., plateau: _Optional[_Union[Plateau, _Mapping]] = ..., follows_counters: bool = ..., reference_batch: _Optional[int] = ..., reference_rate: _Optional[float] = ..., reference_epoch_steps: _Optional[int] = ..., reference_steps: _Optional[int] = ..., reference_rows: _Optional[int] = ..., divide: _Optional[_Union[Adascale, str]] = ..., had: _Optional[_Iterable[_Union[EpochSpan, _Mapping]]] = ...) -> None: ...
+    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ..., adascale: _Optional[_Union[Adascale, str]] = ..., real_target: bool = ..., lost_extra: _Optional[int] = ..., plateau: _Optional[_Union[Plateau, _Mapping]] = ..., expects_reference: bool = ..., reference_batch: _Optional[int] = ..., reference_rate: _Optional[float] = ..., reference_epoch_steps: _Optional[int] = ..., reference_steps: _Optional[int] = ..., reference_rows: _Optional[int] = ..., divide: _Optional[_Union[Adascale, str]] = ..., had: _Optional[_Iterable[_Union[EpochSpan, _Mapping]]] = ...) -> None: ...
 
 class EpochSpan(_message.Message):
     __slots__ = ("first", "end", "node")

@@ -50,7 +50,7 @@ def test_a_constant_number_of_steps_is_of_the_reference_and_a_derived_one_is_not
 
 @pytest.mark.parametrize(("is_founder", "is_new"), [(True, True), (False, True), (True, False)])
 def test_only_the_first_node_of_a_new_run_sets_the_reference_and_only_once(is_founder, is_new) -> None:
-    run = Run(RunState(follows_counters=is_new))
+    run = Run(RunState(expects_reference=is_new))
     run.is_founder = is_founder
     for own in (StepSize(), FIRST._replace(steps=0), StepSize(64, 0.2, 50, 400), StepSize(8, steps=900)):
         run.propose_reference(own)
@@ -58,7 +58,7 @@ def test_only_the_first_node_of_a_new_run_sets_the_reference_and_only_once(is_fo
 
 
 def test_the_reference_is_stored_and_outlasts_a_node_that_does_not_know_it() -> None:
-    run = Run(RunState(follows_counters=True))
+    run = Run(RunState(expects_reference=True))
     run.is_founder = True
     run.propose_reference(FIRST._replace(rows=3))
     stored = decode_run(encode_run(RunRecord(run_id=RunId("run"), state=run.state))).state
@@ -75,7 +75,7 @@ def test_the_reference_is_stored_and_outlasts_a_node_that_does_not_know_it() -> 
 def test_the_inviting_node_does_not_lose_the_reference_to_a_smaller_batch_that_loads_faster(
     started_ms, batch, applies
 ) -> None:
-    faster, inviting = Run(RunState(begun_ms=1000, follows_counters=True)), Run()
+    faster, inviting = Run(RunState(begun_ms=1000, expects_reference=True)), Run()
     faster.is_founder, inviting.seedless_since_ms = True, started_ms
     faster.propose_reference(theirs := StepSize(batch, 0.1, 400, 1600))
     inviting.hear(faster.state)

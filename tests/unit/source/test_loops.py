@@ -10,7 +10,7 @@ from types import FunctionType, SimpleNamespace
 import pytest
 
 from adpsgd_node.core.loop.epoch_count import Epochs
-from adpsgd_node.source.loops import epoch_count, loops_around_pass
+from adpsgd_node.source.loops import epoch_count, first_value, loops_around_pass
 
 CALLS = "\nfor i in range(first, 12):\n result = helper()"
 
@@ -92,3 +92,16 @@ def epochs_of(tmp_path: Path, loop: str, first: int, scheduled: int, whole: int 
     in_torch = FunctionType(look.__code__, globals() | {"__name__": "torch"}, closure=look.__closure__)
     runpy.run_path(str(script), names | {"look": in_torch, "islice": islice})
     return found[0]
+
+
+@pytest.mark.parametrize(
+    ("ends", "increment", "end"),
+    [
+        (lambda n: n > 2000, 1, 2001),
+        (lambda n: n >= 100, 8, 101),
+        (lambda n: n <= 0, -1, 0),
+        (lambda n: n < 9, 1, None),
+    ],
+)
+def test_the_end_of_a_loop_is_the_first_value_that_leaves_it(ends, increment: int, end: int | None) -> None:
+    assert first_value(ends, 5, increment) == end

@@ -50,7 +50,7 @@ states = st.builds(
     newest_checkpoint=st.builds(NewestCheckpoint, st.integers(0, 2), st.integers(0, 2), st.sampled_from("ab")),
     lost=st.builds(LostProgress, st.integers(0, 2), st.integers(0, 2)),
     earlier_target=st.integers(0, 3),
-    follows_counters=st.booleans(),
+    expects_reference=st.booleans(),
     reference_batch=st.integers(0, 2),
     reference_rate=st.sampled_from([0.0, 0.1, 0.2]),
     reference_epoch_steps=st.integers(0, 2),
@@ -361,16 +361,16 @@ def test_a_run_falls_short_by_a_part_of_its_target_or_of_an_epoch(
 
 
 def test_counters_follow_only_in_a_run_that_this_version_starts_from_scratch() -> None:
-    assert NOTHING_KNOWN.started(1, fresh=True).follows_counters
-    assert not NOTHING_KNOWN.started(1).follows_counters, "it goes on from a checkpoint without a record"
-    assert not RunState(begun_ms=1).started(2, fresh=True).follows_counters, "a release has begun it"
+    assert NOTHING_KNOWN.started(1, fresh=True).expects_reference
+    assert not NOTHING_KNOWN.started(1).expects_reference, "it goes on from a checkpoint without a record"
+    assert not RunState(begun_ms=1).started(2, fresh=True).expects_reference, "a release has begun it"
 
 
 def test_a_peer_that_drops_the_field_does_not_stop_counters_from_following() -> None:
     ours = NOTHING_KNOWN.started(1, fresh=True)
     message = membership_pb2.RunState(**RUN.write(ours))
     assert RUN.read(message, "run") == ours
-    message.ClearField("follows_counters")
+    message.ClearField("expects_reference")
     theirs = RUN.read(message, "run").with_target(5)
-    assert ours.merge(theirs).follows_counters
-    assert theirs.merge(ours).follows_counters
+    assert ours.merge(theirs).expects_reference
+    assert theirs.merge(ours).expects_reference

@@ -35,7 +35,7 @@ def followed(run: Run, own: StepSize, *entries: ProgressEntry, step: int = 100) 
 
 @pytest.mark.parametrize(("step", "expected"), [(0, StepSize()), (1, StepSize(32, 0.1))])
 def test_the_first_nodes_batch_becomes_the_reference_once_it_has_made_a_step(log, step, expected) -> None:
-    run = Run(RunState(follows_counters=True, adascale=Mode.ON))
+    run = Run(RunState(expects_reference=True, adascale=Mode.ON))
     run.is_founder = True
     assert followed(run, StepSize(32, 0.1), step=step).reference == run.state.reference == expected
     assert not log.mock_calls

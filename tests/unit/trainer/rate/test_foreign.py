@@ -9,10 +9,7 @@ import pytest
 from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader
 
-from adpsgd_node.auto.counters import hooks
-from adpsgd_node.auto.counters.site import SITES
 from adpsgd_node.model_buffer.header import DataParallelRank
-from adpsgd_node.trainer.rate.foreign import CALLING
 from support.assigning_daemon import scripts
 
 pytestmark = pytest.mark.extended
@@ -107,15 +104,6 @@ def test_a_wrapper_that_steps_the_optimizer_in_every_third_call_is_no_scheduler(
             script.backward(batch)
             assert thing.step() == (calls := calls + 1)
     assert type(thing) is Holder
-
-
-@pytest.mark.parametrize(("named", "calls", "counted"), [(False, 16, 1), (True, 8, 8)])
-def test_either_a_scheduler_or_the_counter_in_it_follows_the_run(script, monkeypatch, named, calls, counted):
-    values = []
-    monkeypatch.setattr(hooks, "schedulers", CALLING)
-    monkeypatch.setitem(SITES, "key", SimpleNamespace(named=named, follows=False, retired=False, count=values.append))
-    train(script, thing := Holder(script, lambda group, call: (decay(group, call), hooks.jumps("key", call))))
-    assert (thing.calls, len(values)) == (calls, counted)
 
 
 def test_an_object_that_has_yet_to_set_the_rate_is_named(script):
