@@ -12,6 +12,7 @@ import asyncio
 import compileall
 import dataclasses
 import hashlib
+import importlib
 import json
 import os
 import shutil
@@ -24,12 +25,17 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled, kind_of
+from oracle.exact import judge as exact_judge
+from oracle.exact import script as exact_script
+from oracle.exact import trial as exact_trial
+from oracle.exact.plan import ExactPlan, draw_exact
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.restarts import judge as restart_judge
 from oracle.restarts import trial as restart_trial
 from oracle.restarts.plan import Plan, draw_plan, draw_with_habits
 from oracle.script import source
+from oracle.spelling import SCRIPT
 from oracle.trial import run
 
 from support.node_process import Nodes, node_group
@@ -40,12 +46,15 @@ LEAN = ROOT / "tests/support/lean"
 SOURCES = ("adpsgd_node", "cli", "tests/oracle", "tests/support")
 """The folders whose code decides a result."""
 
+Script = Habits | Plan | ExactPlan
+
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=300, help="number of scripts")
     parser.add_argument("--first", type=int, default=0, help="seed of the first one")
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
+    parser.add_argument("--exact", action="store_true", help="draw scripts that must equal plain Python's exactly")
     parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts, or add habits to restarts")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
@@ -60,8 +69,10 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Habits | Plan]:
+def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Script]:
     seeds = given.only or range(given.first, given.first + given.seeds)
+    if given.exact:
+        return {f"seed {seed} exact": draw_exact(seed) for seed in seeds}
     if given.faults:
         return FAULTS
     if given.restarts and given.as_drawn:
@@ -87,20 +98,23 @@ def default_folder(given: argparse.Namespace) -> Path:
     return ROOT / "build" / f"oracle-{digest.hexdigest()[:12]}"
 
 
-async def load_libraries(scripts: list[Habits | Plan]) -> None:
+async def load_libraries(scripts: list[Script]) -> None:
     """Import the libraries of scripts and daemons into the fork servers. Later, that would stall running trials."""
     # With PYTHONDONTWRITEBYTECODE, each script would compile the modules that the server does not import.
     compileall.compile_dir(ROOT / "adpsgd_node", quiet=1)
     with tempfile.TemporaryDirectory(prefix="oracle-") as name:
         # `run_alone` imports what the text of a script names.
-        texts = (source(habits) for habits in scripts if isinstance(habits, Habits))
+        texts = [source(habits) for habits in scripts if isinstance(habits, Habits)]
+        texts += [exact_script.files(plan)[SCRIPT] for plan in scripts if isinstance(plan, ExactPlan)]
         (script := Path(name, "names.py")).write_text(repr("adpsgd_node torch" + "".join(texts)))
         async with node_group(Path(name)) as nodes:
             await nodes.run_alone([str(script)])
             await nodes.start("first", "--help").ended()
 
 
-async def try_script(habits: Habits | Plan, nodes: Nodes, program: Path | None, *, adascale: bool) -> Verdict:
+async def try_script(habits: Script, nodes: Nodes, program: Path | None, *, adascale: bool) -> Verdict:
+    if isinstance(habits, ExactPlan):
+        return exact_judge.judge(await exact_trial.run(habits, nodes))
     if isinstance(habits, Plan):
         return restart_judge.judge(await restart_trial.run(habits, nodes, program))
     return judge(await run(habits, nodes, program, adascale=adascale or habits.divides))
@@ -118,7 +132,7 @@ async def main() -> int:
     program = released_program(given.commit) if given.commit else None
     scripts, turns = chosen_scripts(given), asyncio.Semaphore(given.at_once)
 
-    async def one(name: str, habits: Habits | Plan) -> None:
+    async def one(name: str, habits: Script) -> None:
         async with turns:
             folder, began = root / name.partition(",")[0].replace(" ", "-"), time.monotonic()
             shutil.rmtree(folder, ignore_errors=True)
@@ -140,6 +154,8 @@ async def main() -> int:
     missing = [name for name in scripts if name not in outcomes or (given.again and outcomes[name] == "wrong")]
     repeated = sum(name in outcomes for name in missing)
     print(f"{len(missing)} of {len(scripts)} scripts are to run; the results are in {results}", flush=True)
+    if any(isinstance(plan, ExactPlan) and plan.device != "cpu" for plan in scripts.values()):
+        importlib.import_module("support.sim_device").device_for_tests()  # compiles it, and imports torch
     await load_libraries([scripts[name] for name in missing])
     await asyncio.gather(*(one(name, scripts[name]) for name in missing))
     counts = Counter(outcomes[name] for name in scripts)

@@ -1,0 +1,96 @@
+"""Compare the iterations, validations, saves and files of each node's script with those of plain Python."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from typing import Any
+
+from oracle.exact.plan import BATCH, COUNTED
+from oracle.exact.trial import Trial
+from oracle.trial import Notes
+
+EVENTS = ("iteration", "validation", "save", "look")
+AGREED = 1e-5
+"""The largest difference between weights after the final averaging, which rounds."""
+
+
+def starts_of(notes: Notes, rank: int) -> list[Notes]:
+    """Return the notes of one rank, for each start of its script."""
+    own = [note for note in notes if note["rank"] == rank]
+    firsts = [number for number, note in enumerate(own) if note["kind"] == "start"]
+    return [own[first:end] for first, end in itertools.pairwise([*firsts, len(own)])]
+
+
+def wrong_way(trial: Trial) -> Iterator[str]:
+    for name, notes in trial.nodes.items():
+        for rank in range(trial.plan.ranks):
+            expected = [one for one in trial.alone if one["kind"] in EVENTS and not (rank and one["kind"] == "save")]
+            fault = next(_wrong_events(trial, expected, starts_of(notes, rank)), None)
+            yield from [f"way: on {name}, rank {rank} {fault}"] * bool(fault)
+        for what in {note["what"] for note in notes if note["kind"] == "false value"}:
+            yield f"value: on {name}, {what} belongs to other inputs"
+        yield from (f"files: on {name}, {fault}" for fault in _wrong_files(trial, name))
+    ends = [note["weights"] for notes in trial.nodes.values() for note in notes if note["kind"] == "end"]
+    if any(abs(one - other) > AGREED for end in ends for one, other in zip(end, ends[0], strict=True)):
+        yield "weights: the scripts end with different models"
+
+
+def _name(note: dict[str, Any]) -> str:
+    return f"{note['kind']} {note['key']}"
+
+
+def _wrong_events(trial: Trial, expected: Notes, starts: list[Notes]) -> Iterator[str]:
+    """Follow a script through its starts. A start may leave out only what an earlier one has been through."""
+    places = {_name(note): place for place, note in enumerate(expected)}
+    reached = 0
+    for notes in starts:
+        due, repeatable = 0, _first_repeatable(trial, expected, reached)
+        for note in (note for note in notes if note["kind"] in EVENTS):
+            if (place := places.get(_name(note))) is None:
+                yield f"has {_name(note)}, which plain Python has not"
+                return
+            if place < due:
+                yield f"goes back to {_name(note)}"
+            elif place > max(due, reached):
+                yield f"leaves out {_name(expected[max(due, reached)])}"
+            elif not _is_same(trial, note["seen"], expected[place]["seen"]):
+                yield f"has {note['seen']} for {expected[place]['seen']} in {_name(note)}"
+            elif note["kind"] != "iteration" and place < repeatable:
+                yield f"repeats {_name(note)} after a restart"
+            due = place + 1
+        reached = max(reached, due)
+    if reached < len(expected):
+        yield f"ends before {_name(expected[reached])}"
+
+
+def _is_same(trial: Trial, seen: dict[str, Any], expected: dict[str, Any]) -> bool:
+    """Compare two notes. The short batch of an epoch is trained by any node, so a pass may have it twice, or never."""
+    shortfall = -trial.plan.short_batch % BATCH
+    has_rows = abs(seen.get("trained", 0) - expected.get("trained", 0)) <= shortfall
+    return has_rows and seen | {"trained": 0} == expected | {"trained": 0}
+
+
+def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
+    """Return the first place that a restart may repeat: the start of the epoch, or of the step, that was interrupted.
+
+    A node records an epoch when the next one begins.
+    """
+    plan = trial.plan
+    each = plan.accumulation if plan.loop in COUNTED else plan.length
+    beginnings = (
+        at for at, note in enumerate(expected[:reached]) if note["kind"] == "iteration" and not note["key"] % each
+    )
+    return max(beginnings, default=0)
+
+
+def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
+    desk, expected = trial.desks[name], trial.desks["alone"]
+    if missing := sorted(expected.keys() - desk.keys()):
+        yield f"{missing} are missing"
+    if desk.get("log.txt") != expected["log.txt"]:
+        yield f"the log has {desk.get('log.txt')}"
+    notes = [note for note in starts_of(trial.nodes[name], 0)[-1] if note["kind"] in ("iteration", "save", "end")]
+    after_training = list(itertools.takewhile(lambda note: note["kind"] != "iteration", reversed(notes)))
+    if odd := [note["key"] for note in after_training if note["weights"] != notes[-1]["weights"]]:
+        yield f"{odd} follow the last step, but have not the run's model"
