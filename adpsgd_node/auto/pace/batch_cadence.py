@@ -129,6 +129,7 @@ class BatchCadence:
         if holds_none or self._loop.restored.by_script:  # a script that resumes may have read past many batches
             self._lead = min(self._lead, 1 if holds_none else 2)
         self._accumulation.backwards = 1
+        ITERATIONS.awaits_call = True  # as after each later backward pass; or else the next fetch would seem late
 
     def _adopt(self, this: ScriptPass) -> None:
         """Make a pass the training pass, at its first backward pass."""
