@@ -4,7 +4,8 @@ Subclasses may have their own `__iter__`, so there are several cases:
 
 | the loader's `__iter__` | how its passes are seen |
 |---|---|
-| is that of torch, or calls it | `DataLoader.__iter__` is patched |
+| is that of torch | `DataLoader.__iter__` is patched |
+| calls that of torch | likewise, but the pass is over a snapshot; see `loader_snapshot` |
 | calls `_get_iterator()` | that method is patched |
 | is that of torchdata | `libraries` patches it |
 | cuts its epochs from one endless iterator | that `__iter__` is wrapped; see `endless_loader` |
@@ -22,6 +23,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto.endless_loader import feed_of
+from adpsgd_node.auto.loader_snapshot import snapshot_of
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
@@ -68,7 +70,7 @@ def patch_loaders(begin_pass: BeginPass) -> None:
 
     @Patch.PASSES.over(DataLoader, "__iter__")
     def patched_iter(loader: DataLoader[Any]) -> Iterator[Any]:
-        return kept_iterator(loader) or begin_pass(loader, iterate)
+        return kept_iterator(loader) or begin_pass(_as_torch_sees(loader), iterate)
 
     if not hasattr(DataLoader, "_get_iterator"):  # then no subclass can call it either
         return
@@ -81,7 +83,15 @@ def patch_loaders(begin_pass: BeginPass) -> None:
         if feed := kept_iterator(loader):
             return feed
         # With persistent workers, a subclass would call the private `_reset` of the iterator that it gets.
-        return get_iterator(loader) if loader.persistent_workers else begin_pass(loader, get_iterator)
+        return get_iterator(loader) if loader.persistent_workers else begin_pass(_as_torch_sees(loader), get_iterator)
+
+
+def _as_torch_sees(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return what stands for a loader in a pass that it begins at this moment."""
+    kind = type(loader)
+    # `node.loader` calls the subclass's `__iter__` itself for each start. And a copy must not clean up a second time.
+    needs_snapshot = hasattr(kind.__iter__, _OWN) and not hasattr(kind, "assigned_loader")
+    return snapshot_of(loader) if needs_snapshot and not hasattr(kind, "__del__") else loader
 
 
 def _wrap_own_iter(kind: Any, begin_pass: BeginPass, iterate: Iterate) -> None:

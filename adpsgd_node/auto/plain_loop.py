@@ -43,6 +43,7 @@ from adpsgd_node.auto.choice import (
 )
 from adpsgd_node.auto.early_pass import EarlyPass
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
+from adpsgd_node.auto.loader_snapshot import script_loader
 from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.loops import hooks
 from adpsgd_node.auto.loops.driver import PlainDriver
@@ -228,7 +229,7 @@ class ScriptWatch:
 
     def describe(self, model: torch.nn.Module, optimizers: Sequence[object], loader: object) -> Subject:
         """Log and return what `--auto` has chosen to join with."""
-        subject = subject_of(model, optimizers, loader, self._repetition)
+        subject = subject_of(model, optimizers, script_loader(loader), self._repetition)
         log_decision("the script joins the run", subject)
         return subject
 
@@ -393,7 +394,7 @@ class ScriptWatch:
         zipped = zipped_with(loader, passes)
         if len(zipped) > 1:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
-        if any(value is early for early in passes for value in vars(loader).values()):
+        if any(value is early for early in passes for value in vars(script_loader(loader)).values()):
             check_epochs(loader)
         around_pass = zipped[0].around if zipped else []
         loop = self._join_run(optimizers, loader, around_pass)

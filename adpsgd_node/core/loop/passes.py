@@ -143,8 +143,6 @@ class Pass:
     """How many of the taken batches were counted, or put back."""
     stepped: int = 0
     """Number of backward passes that the optimizer steps of this pass have used; 0 before its first step."""
-    left_out: int = 0
-    """Batches that the script's index has jumped over, if that index decides when the optimizer steps."""
     held_ahead: int | None = None
     """Batches that a wrapper of the loader has taken beyond those of the current step; None before the first step."""
     trains: bool = False
@@ -155,8 +153,6 @@ class Pass:
     """Whether the pass has run to its end, as opposed to being left by a `break`."""
     dropped: bool = False
     """Whether the pass's assigned samples were put back. If the loop goes on with the pass, it gets padding."""
-    prolonged: bool = False
-    """Whether the pass goes on with padding beyond its end, so that a counter of the script reaches its last value."""
     weights: dict[int, float] = field(default_factory=dict)
     """How many batches of a whole step each batch stands for, by the number of the batch from which on that holds."""
 
@@ -412,11 +408,6 @@ class Passes:
         elif this.taken > self.read_ahead and not this.form.read_by_script:
             self._drop(lambda candidate: candidate is this)
 
-    def prolong(self, this: Pass) -> None:
-        """Continue a pass beyond its end with padding, and put back the batches that the loop has not taken."""
-        this.prolonged = True
-        self._make_padding(this, this.taken)
-
     def leave(self, this: Pass) -> None:
         """Note that the loop has left a pass. This only sets a flag, as the garbage collector may call it anywhere."""
         this.closed = True
@@ -564,11 +555,8 @@ class Passes:
 
         Only a training pass ends early, and only after a whole step. Usually it does so when the run has trained the
         pass's epoch. A skipped pass ends after its first step.
-
-        As on one machine, the pass does not complete a step once the script's index has shown the loader's last batch.
         """
-        is_at_end = this.left_out and this.shape is not None and this.taken + this.left_out >= this.shape.length
-        is_within_step = self.step_batches > 1 and not is_at_end and self.is_within_step(this, this.taken)
+        is_within_step = self.step_batches > 1 and self.is_within_step(this, this.taken)
         if not (this.trains and self.step_batches and self.ends_passes) or is_within_step:
             return False
         if run.ended:
@@ -645,14 +633,11 @@ class Passes:
 
     def _unassign(self, this: Pass) -> None:
         """Put back the batches that a pass has not counted. If the pass goes on, its batches are padding."""
-        self._make_padding(this, this.counted)
-        this.counted, this.dropped = this.taken, True
-
-    def _make_padding(self, this: Pass, first: int) -> None:
-        """Put back the batches of a pass from number `first` on. They stay as padding, as workers read ahead."""
-        batches = this.batches[first:]
+        batches = this.batches[this.counted :]
         self.put_back(batches)
-        this.batches[first:] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
+        # They stay in the pass, as workers may have read them ahead.
+        this.batches[this.counted :] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches]
+        this.counted, this.dropped = this.taken, True
 
 
 def _assigned(batches: Sequence[Batch]) -> list[range]:

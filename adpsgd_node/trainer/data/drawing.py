@@ -68,21 +68,17 @@ class Drawing:
         """Whether this node is alone in a run that has trained nothing, so that its own model is the run's."""
         return not self._source.position() and (self._source.place() or ALONE).count == 1
 
-    def goes_on(self, *, probes: bool = False, prolongs: Callable[[], bool] = bool) -> bool:
+    def goes_on(self, *, probes: bool = False) -> bool:
         """Return whether the pass has another batch. At the run's end, this may wait for the samples of other nodes.
 
         probes: let a pass that skips a trained epoch go on, because another no-op step will show more of how the
             script's loop works.
-        prolongs: asked if the pass would end; returns whether it is to go on with padding.
         """
         this = self.this
         if self._promised < this.taken and not this.closed:
-            ends = this.prolonged or (not (probes and this.no_op) and self._passes.ends(this, self._source.run()))
+            ends = not (probes and this.no_op) and self._passes.ends(this, self._source.run())
             has_indices = self._order is not None  # a stream shows its end only when it is read
-            if (ends := ends or (has_indices and self.draw(this.taken) is None)) and prolongs():
-                self._passes.prolong(this)
-                ends = has_indices and self.draw(this.taken) is None
-            if ends:
+            if ends or (has_indices and self.draw(this.taken) is None):
                 self._passes.exhaust(this)
             self._promised = this.taken
         return not this.closed
@@ -154,7 +150,7 @@ class Drawing:
         this, source = self.this, self._source
         if this.closed or (number >= order.length and not order.endless):
             return None
-        if this.dropped or this.after_end or this.prolonged:
+        if this.dropped or this.after_end:
             return self._pad(order, Kind.NO_OP if not this.dropped and (this.after_end or this.no_op) else Kind.PADDING)
         if this.form.read_by_script and this.no_op:
             return None  # every batch that the script's batch sampler reads ahead would become a no-op step

@@ -1,0 +1,53 @@
+"""Keep a subclass of DataLoader as it was when its `__iter__` asked torch for the batches.
+
+Torch reads a loader's attributes in `DataLoader.__iter__`, and a subclass may change them only around that call. The
+loaders of RecBole show torch row numbers in that moment, and their table at all other times. But the node starts
+torch's iterator later, and may start it again within a pass. So the node works on a *snapshot*: a shallow copy of the
+loader, which is brought up to date whenever the subclass calls torch.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+_SNAPSHOT, _SOURCE = "_adpsgd_snapshot", "_adpsgd_source"
+"""The attributes in which a loader keeps its `_Snapshot`, and in which the copy keeps its `_Source`."""
+_OF_ORDER = ("dataset", "sampler", "batch_sampler")
+"""The attributes from which the node has derived the copy's order. If one changes, the loader gets a new copy."""
+
+
+class _Snapshot:
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self.order = {name: vars(loader).get(name) for name in _OF_ORDER}
+        self.copy = object.__new__(type(loader))
+        vars(self.copy).update(vars(loader), **{_SOURCE: _Source(loader), _SNAPSHOT: None})
+
+    def __reduce__(self) -> Any:
+        return type(None), ()  # a pickled or copied loader gets a snapshot of its own
+
+
+class _Source(weakref.ref[DataLoader[Any]]):
+    def __reduce__(self) -> Any:
+        return type(None), ()  # a worker process may get the copy
+
+
+def snapshot_of(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a copy of a loader with its present attributes. That is the same object in each pass."""
+    fields = vars(loader)
+    snapshot = fields.get(_SNAPSHOT)
+    is_own = snapshot is not None and script_loader(snapshot.copy) is loader  # `copy.copy` passes it on
+    if snapshot is None or not is_own or any(fields.get(name) is not old for name, old in snapshot.order.items()):
+        snapshot = fields[_SNAPSHOT] = _Snapshot(loader)
+    # The copy has the node's sampler, and the persistent workers.
+    kept = (*_OF_ORDER, "_iterator", _SNAPSHOT)
+    vars(snapshot.copy).update({name: value for name, value in fields.items() if name not in kept})
+    return snapshot.copy  # type: ignore[no-any-return]
+
+
+def script_loader(loader: Any) -> Any:
+    """Return the script's own loader for a snapshot; any other object is returned as it is."""
+    source = getattr(loader, "__dict__", {}).get(_SOURCE)
+    return loader if source is None or (own := source()) is None else own
