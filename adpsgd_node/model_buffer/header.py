@@ -302,6 +302,8 @@ class Header(ctypes.Union):
     """The micro-batches in a whole step of a script whose steps can be divided; otherwise 0."""
     any_part = _Field(_TRAINER + 584, WHOLE, int)
     """1 if a step can have any smaller number of micro-batches, and 0 if it must be a divisor of `accumulation`."""
+    has_fixed_steps = _Field(_TRAINER + 704, WHOLE, int)
+    """1 if that script cannot make more steps than on one machine, so that only larger parts train extra samples."""
     own_part = _Field(_TRAINER + 592, WHOLE, int)
     """The micro-batches in the step under way. The script follows `part` at the next step where it can."""
     keeps_whole = _Field(_TRAINER + 600, WHOLE, int)
@@ -323,6 +325,8 @@ class Header(ctypes.Union):
     """1 if an optimizer of the script lacks Adam's separate scale for each value, such as SGD or Muon."""
     no_op_s = _Field(_TRAINER + 680, REAL, float)
     """Seconds that the script has spent on steps that change nothing."""
+    dry_s = _Field(_TRAINER + 712, REAL, float)
+    """Seconds that the script has spent on dry iterations between its real ones. They are no part of `no_op_s`."""
     outside_s = _Field(_TRAINER + 688, REAL, float)
     """Seconds for which the script has trained alone after its node has finished, as in a later fold."""
     makes_all_steps = _Field(_TRAINER + 696, WHOLE, int)
@@ -349,8 +353,8 @@ class Header(ctypes.Union):
     """How much a sample counts toward the run's progress; 0 stands for 1."""
     gain_until = _Field(_DAEMON + 416, WHOLE, int)
     """The last step that may have a raised learning rate; 0 means no limit. Exchanges move this limit on."""
-    part = _Field(_DAEMON + 384, WHOLE, int)
-    """The micro-batches that the script's steps should have; 0 stands for all."""
+    part = _Field(_DAEMON + 384, REAL, float)
+    """The micro-batches that the script's steps should have; 0 stands for all. With `has_fixed_steps`, it is a mean."""
     divides = _Field(_DAEMON + 392, WHOLE, int)
     """1 if the run divides the steps of scripts that offer it."""
     noise = _Field(_DAEMON + 400, REAL, float)

@@ -1,12 +1,13 @@
 """Provide the number of micro-batches in the next step of a script with gradient accumulation.
 
 The nodes *divide* one machine's step: each computes only a *part* of its micro-batches. The script's side, which is a
-framework's callback or a rewritten loop, offers its accumulation, and asks for the part before each step. The daemon
+framework's callback or `auto/pace`, offers its accumulation, and asks for the part before each step. The daemon
 chooses the part.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from adpsgd_node.core.loop.steps import Steps
@@ -31,7 +32,7 @@ class Division:
         self.says_why = True
         """False while the summary of `--auto` is yet to come, which has that sentence."""
         self._steps, self._header, self._view, self._wake = steps, header, view, wake
-        header.accumulation = header.own_part = header.any_part = 0
+        header.accumulation = header.own_part = header.any_part = header.has_fixed_steps = 0
 
     def decline(self, reason: str) -> None:
         """Keep the script's steps whole from here on, and say why, if the run would have divided them."""
@@ -47,17 +48,23 @@ class Division:
         """Whether the run divides steps at all."""
         return bool(self._view.divides or self.forced)
 
-    def offer(self, whole: int, *, any_part: bool = False) -> None:
+    def offer(self, whole: int, *, any_part: bool = False, has_fixed_steps: bool = False) -> None:
         """Offer to divide steps of `whole` micro-batches; 0 withdraws the offer. The step under way counts as whole.
 
         any_part: whether a part may be any number up to `whole`, and not only one of its divisors.
+        has_fixed_steps: whether the script cannot make more steps than on one machine. It then follows `wanted_mean`.
         """
+        self._header.has_fixed_steps = has_fixed_steps
         self.whole = self._header.accumulation = whole
         self._header.any_part = any_part
         self._set(whole)
 
     def wanted(self) -> int:
         """Return the part that the run wants at present. This changes nothing."""
+        return math.ceil(self.wanted_mean())
+
+    def wanted_mean(self) -> float:
+        """Like `wanted`, but with the fraction that the part of a script with fixed steps may have."""
         part, whole = self.forced or self._view.part, self.whole
         fits = 0 < part < whole and (self._header.any_part or not whole % part)
         return part if fits and not self._steps.detached else whole

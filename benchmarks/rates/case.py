@@ -67,6 +67,8 @@ class Case:
     """From when to when all replicas but the first make no steps. They still answer exchanges."""
     outer_momentum: bool = True
     divide: bool = False
+    fixed_steps: bool = False
+    """True for a plain loop, which cannot make more steps than on one machine. A Trainer can."""
     adascale: bool = True
     extra_samples: bool = True
     gradients: bool = True

@@ -86,7 +86,8 @@ def _training(case: Case, first: Tensor, watch: Watcher | None) -> _Training:
     moments, computed = torch.zeros(2, len(replicas), len(first)), [0.0] * len(replicas)
     ticks, alone = 0, script.steps * script.accumulation
     run = Run(target=alone * script.batch)
-    while run.progress < run.target:
+    # A plain loop ends with its last step, even if the run is not at its target.
+    while run.progress < run.target and not (case.fixed_steps and all(replica.done >= 1 for replica in replicas)):
         pauses = case.pause[0] <= ticks / script.accumulation < case.pause[1]
         ticks, due = ticks + 1, defaultdict(list)
         now = RUN_S * ticks / alone

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -15,6 +16,7 @@ from adpsgd_node.core.gain.division import Offer, SecondMoments, moment_ratio
 from adpsgd_node.core.gain.interval import Link
 from adpsgd_node.core.gain.rule import Gain, RuledOut
 from adpsgd_node.core.gain.signal import GainSignal
+from adpsgd_node.core.loop.pace import choose_part
 from adpsgd_node.core.loop.passes import Ledger, Passes, Run
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
@@ -53,6 +55,9 @@ class Replica:
         self.part = self.header.own_part = self.header.accumulation = script.accumulation
         self.done = 0.0
         """The part of the run that the script's schedule has reached."""
+        self.lead = 0.0
+        """The steps by which the script is ahead of the run."""
+        self._fraction = 0.5
         self._case, self._progress = case, progress
         self._has_gain = case.adascale and len(case.speeds) > 1
         self._steps = Steps(Passes(Ledger(use=_nothing, put_back=_nothing, release=_nothing, count=_nothing)), 0)
@@ -112,20 +117,30 @@ class Replica:
         if self._case.gradients and header.gradient_sampled != header.sample_gradient:
             header.gradient[: len(self._sampled)] = gradient.numpy()[:: self._sampled.step]
             header.gradient_sampled = header.sample_gradient
-        if divisor == 1:  # a script's schedule never advances more slowly than on one machine
+        if divisor == 1 or self._case.fixed_steps:  # a script's schedule never advances more slowly than on one machine
             self.done += 1 / script.steps
         self._count_samples(gain.own_weight if self._case.extra_samples else 1.0)
         if self._case.divide:
-            offer = Offer(whole=script.accumulation, part=self.part)
-            self.part = header.own_part = controller.part(offer, now, may_divide=True)
-            controller.part(Offer(whole=offer.whole, part=self.part), now, may_divide=True)
-            self._steps.divide(self.part, offer.whole)
+            self._choose_part(now)
+
+    def _choose_part(self, now: float) -> None:
+        script, is_fixed = self._case.script, self._case.fixed_steps
+        offer = Offer(whole=script.accumulation, part=self.part, any_part=is_fixed, has_fixed_steps=is_fixed)
+        mean = self.controller.part(offer, now, may_divide=True)
+        if is_fixed:
+            mean = choose_part(mean, offer.whole, self.lead, (1 - self.done) * script.steps)
+        part, self._fraction = divmod(mean + self._fraction, 1)
+        self.part = self.header.own_part = int(part)
+        self.controller.part(replace(offer, part=self.part), now, may_divide=True)
+        self._steps.divide(self.part, offer.whole)
 
     def follow_run(self, run: Run) -> None:
         """Move the schedule to the run's progress."""
         unearned = self._extra.unearned(run, len(self._case.speeds))
         self.controller.done = run.progress / run.target
-        self.done = min(1.0, max(self.done, (run.progress - unearned) / run.target))
+        reached = (run.progress - unearned) / run.target
+        self.lead = (self.done - reached) * self._case.script.steps
+        self.done = min(1.0, max(self.done, reached))
 
     def _count_samples(self, weight: float) -> None:
         self._steps.add(samples := self.part * self._case.script.batch)

@@ -114,13 +114,27 @@ def divide() -> Iterator[Cell]:
             yield Cell(title, "4, slow link", replace(case, speeds=(1,) * 4, exchange_steps=50))
 
 
+def plain() -> Iterator[Cell]:
+    """Fine-tuning with 32 micro-batches in a step: by a Trainer, which can add steps, and by a plain loop."""
+    scratch = Script(SOURCE, "AdamW", BEST_ACCUMULATED["AdamW"][0], 4, 800, accumulation=8)
+    script = Script(MANUAL, "AdamW", BEST_ACCUMULATED["AdamW"][1] / 2, 1, 300, accumulation=32, pretraining=scratch)
+    case = Case(script, cost=0, divide=True)
+    cases = {str(count): replace(case, speeds=(1,) * count) for count in (2, 4, 8, 32)}
+    cases["4, unequal"] = replace(case, speeds=UNEQUAL)
+    cases["4, late start"] = replace(cases["4"], pause=(0, 20))
+    cases["4, pause"] = replace(cases["4"], pause=(30, 50))
+    for title, case in cases.items():
+        yield Cell(title, "Trainer", case)
+        yield Cell(title, "plain loop", replace(case, fixed_steps=True))
+
+
 def whole() -> Iterator[Cell]:
     """The cells of `divide` with whole steps."""
     return (cell._replace(case=replace(cell.case, divide=False)) for cell in divide() if cell.case.bits == 8)
 
 
 TABLES: dict[str, Callable[[], Iterator[Cell]]] = {
-    table.__name__: table for table in (tasks, events, gain, rare, interval, divide, whole)
+    table.__name__: table for table in (tasks, events, gain, rare, interval, divide, plain, whole)
 }
 
 

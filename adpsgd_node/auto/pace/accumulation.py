@@ -76,7 +76,7 @@ class Accumulation:
         if (whole := count if count == last_count else 0) != self.whole:
             self.whole = whole
             if self._division.is_on:
-                self._division.offer(whole, any_part=True)
+                self._division.offer(whole, any_part=True, has_fixed_steps=True)
 
     def _read_gradient(self) -> tuple[int, int] | None:
         gradient = None if self._watched is None else self._watched.grad

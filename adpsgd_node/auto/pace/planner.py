@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from adpsgd_node.auto.pace.accumulation import Accumulation
 from adpsgd_node.auto.pace.position import Position
-from adpsgd_node.core.loop.pace import Turn, choose_part, draw_weights
+from adpsgd_node.core.loop.pace import MicroBatchDraw, Turn, choose_part
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.pacer import Pacer
@@ -42,7 +42,9 @@ class Planner:
         self.accumulation = Accumulation(loop)
         self._loop = loop
         self._pacer = pacer
-        self._dice = random.Random(loop.host.seed)
+        self._draw = MicroBatchDraw(random.Random(loop.host.seed))
+        self._fraction = 0.5
+        """The fraction of a micro-batch that rounding has left over for the next step."""
 
     def plan(self, *, end: float = 0, can_repeat: bool = True, may_divide: bool = True, first: int = 0) -> Plan:
         """Plan the step that begins at the present position.
@@ -58,7 +60,7 @@ class Planner:
         part = loop.on_all_ranks(lambda: self._part(position))
         if part >= whole:
             return Plan(turn, position)
-        return Plan(turn, position, draw_weights(part, whole, self._dice, first=first, needs_last=loop.rank.count > 1))
+        return Plan(turn, position, self._draw.weights(part, whole, first=first, needs_last=loop.rank.count > 1))
 
     def _part(self, position: float) -> int:
         loop, division = self._loop, self._loop.division
@@ -66,7 +68,9 @@ class Planner:
             return division.wanted()
         target = loop.run().target
         steps_left = (target - position) / loop.steps.samples_at(1) if target else math.inf
-        return choose_part(division.wanted(), division.whole, -self._pacer.behind(position), steps_left)
+        mean = choose_part(division.wanted_mean(), division.whole, -self._pacer.behind(position), steps_left)
+        part, self._fraction = divmod(mean + self._fraction, 1)
+        return int(part)
 
     def begin_step(self, plan: Plan) -> None:
         """Prepare the node for a step whose first iteration begins."""

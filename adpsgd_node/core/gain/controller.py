@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_node.core.gain.division import Offer, best_part
+from adpsgd_node.core.gain.division import Offer, best_part, divisor_that_keeps_up
 from adpsgd_node.core.gain.estimates import Estimates, warmed_up
 from adpsgd_node.core.gain.instability import DOUBLING_STEPS, Stride
 from adpsgd_node.core.gain.interval import Link, Situation, best_interval
@@ -24,6 +24,8 @@ COUNT_S_PER_MEMBER = 0.002
 """Time between two counts of the nodes. A count goes through all members, so large runs count less often."""
 CHOOSE_EVERY_S = 1.0
 """Time between two choices of the part, unless the script's offer or the number of nodes changes."""
+CHOICES_IN_WARM_UP = 8
+"""Further choices for a script with fixed steps, as its part depends on the gain, which grows fast at first."""
 CHOOSE_EVERY_STEPS = 8
 """Steps between two choices of an interval of up to two steps. A longer interval holds for as many exchanges, unless
 the part or the number of nodes changes, or the gain backs off."""
@@ -44,6 +46,8 @@ class Controller:
         """The part of the run that is trained; 0 without a target."""
         self.target_samples = 0
         """The samples at which the run ends; 0 without a target."""
+        self.least_weight = 0.0
+        """What a sample counts at least, if the run may train only so many extra samples."""
         self.divisor = 1.0
         """k, as `part` has last set it."""
         self.has_exchanged = False
@@ -58,7 +62,9 @@ class Controller:
         self._scale, self._gradient = GradientScale(), b""
         self._sampled_step = self._compared_step = 0
         """This node's step when it last got a gradient, and when it last added a cosine."""
-        self._part, self._interval = 0, 1.0
+        self._has_fixed_steps = False
+        self._part, self._interval = 0.0, 1.0
+        """`_part` is the chosen one. A script with fixed steps gets it only after the warm-up."""
         self._part_chosen_for: object = None
         self._interval_chosen_for: object = None
 
@@ -150,6 +156,11 @@ class Controller:
         """Whether this node has compared its steps with a peer's. Before that, the gain says nothing about the run."""
         return self._compared_step > 0
 
+    @property
+    def part_warms_up(self) -> bool:
+        """Whether the part is still on its way from a whole step to the chosen one."""
+        return self._has_fixed_steps and warmed_up(self.done, self._step) < 1
+
     def gain(self) -> Gain:
         """Return the present gain, which also gives the weight of a sample."""
         gain = self._gain_of(self._nodes, self._machines, self.divisor)
@@ -172,20 +183,42 @@ class Controller:
             self._interval, self._interval_chosen_for = best_interval(self._situation(), self.estimates), reasons
         return self._interval
 
-    def part(self, offer: Offer, now: float, *, may_divide: bool) -> int:
-        """Return the micro-batches that the script's steps should have.
+    def part(self, offer: Offer, now: float, *, may_divide: bool) -> float:
+        """Return the micro-batches that the script's steps should have. For fixed steps, that is a mean.
 
         While the part changes, `gain` is that of the larger step, so give the script the gain before this value.
         """
         # Only an exchange shows how fast the link is.
         nodes = self._nodes if may_divide and self.has_exchanged else 1
+        self._has_fixed_steps = offer.has_fixed_steps
+        # Fixed steps cannot make up for a gain that is still low, so their divisor warms up in place of the gain.
+        warm = warmed_up(self.done, self._step) if offer.has_fixed_steps else 1.0
+        reasons = offer.whole, nodes, int(CHOICES_IN_WARM_UP * warm)
         if nodes == 1:
             self._part = offer.whole
-        elif (offer.whole, nodes) != self._part_chosen_for or now - self._part_chosen_at >= CHOOSE_EVERY_S:
-            self._part, self._part_chosen_at = best_part(offer, self._situation(), self.estimates, self.interval()), now
-        self._part_chosen_for = offer.whole, nodes
-        self.divisor = offer.whole / max(offer.part, self._part) if offer.whole else 1.0
-        return self._part
+        elif reasons != self._part_chosen_for or now - self._part_chosen_at >= CHOOSE_EVERY_S:
+            self._part, self._part_chosen_at = self._choose_part(offer, now), now
+        self._part_chosen_for = reasons
+        if not offer.whole:
+            self.divisor = 1.0
+            return 0.0
+        part = offer.whole / (1 + warm * (offer.whole / self._part - 1)) if warm < 1 else self._part
+        has_followed = offer.part <= math.ceil(part)
+        self.divisor = offer.whole / (part if has_followed else offer.part)
+        return part
+
+    def _choose_part(self, offer: Offer, now: float) -> float:
+        part = best_part(offer, self._situation(), self.estimates, self.interval())
+        if not offer.has_fixed_steps:
+            return part
+        speed_of_all, wanted = self._participants.speed_of_all(now), offer.whole / part
+
+        def run_speed(divisor: float) -> float:
+            gain = self.estimates.arrival.counted(self._gain_of(self._nodes, self._machines, divisor))
+            return max(gain.weight, self.least_weight) * speed_of_all
+
+        divisor = divisor_that_keeps_up(wanted, run_speed)
+        return part if divisor == wanted else offer.whole / divisor
 
     def next_machine(self, accumulation: int) -> float:
         """Return what one more machine as fast as the fastest would add to the speed-up.
@@ -198,7 +231,7 @@ class Controller:
 
     def _gain_of(self, nodes: int, machines: float, divisor: float) -> Gain:
         outer, speed = RuledOut.OUTER_MOMENTUM not in self.ruled_out, self._own_speed.value
-        warm = warmed_up(self.done, self._step)
+        warm = 1.0 if self._has_fixed_steps else warmed_up(self.done, self._step)
         gain = self.estimates.gain(nodes, machines, outer_momentum=outer, divisor=divisor, warm=warm, speed=speed)
         if self.ruled_out:
             return limited(gain, self.ruled_out)
@@ -211,6 +244,7 @@ class Controller:
             machines=self._machines,
             ruled_out=self.ruled_out,
             divisor=self.divisor,
+            has_fixed_steps=self._has_fixed_steps,
         )
 
     def _own_batch(self) -> float:

@@ -7,11 +7,19 @@ many optimizer steps for the same samples, and exchanges more often. So with an 
     (speed-up of the gain at k and h) / (1 + k * (optimizer's time + time of an exchange / h))
 
 with both times in units of the time for A micro-batches. Each k is judged at its best h (`core/gain/interval.py`).
+
+At the best k, the speed-up is usually below k, so a node makes more steps than one machine. A plain loop cannot: it has
+*fixed steps*, and is at its end after a k-th of one machine's time. So its divisor is lowered until the run *keeps up*:
+
+    k <= (weight of a sample at k) * (speed of all nodes, in units of this node's)
+
+Its part is then a mean, such as 2.4, which the script reaches by steps of 2 and of 3 micro-batches.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -29,6 +37,8 @@ ACCUMULATED_SIMILARITY = 0.5
 """For estimates before a run: a typical similarity of steps that are large enough to be accumulated."""
 LAGGING = 1.5
 """If exchanges are so many times as rare as a node wants them, its link sets their pace."""
+BISECTIONS = 9
+"""They find the divisor of a script with fixed steps to within 1 %."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +53,8 @@ class Offer:
     """Whether a part need not be a divisor of A."""
     optimizer_time: float = 0.0
     """The time of an optimizer step, divided by that of A micro-batches."""
+    has_fixed_steps: bool = False
+    """Whether the script cannot make more steps than on one machine."""
 
     def parts(self) -> list[int]:
         """Return the parts that are worth a look, the largest first."""
@@ -74,6 +86,23 @@ def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval
     good = [part for part in speeds if WORTH_A_CHANGE * speeds[part] >= max(speeds.values())]
     # Dividing is a risk to the loss, so a part stays only while it is faster than whole steps at all.
     return offer.part if offer.part in good and speeds[offer.part] > speeds[offer.whole] else good[0]
+
+
+def divisor_that_keeps_up(wanted: float, run_speed: Callable[[float], float]) -> float:
+    """Return the largest divisor up to `wanted` with which a script's steps do not get ahead of the run; at least 1.
+
+    run_speed: returns for a divisor how many steps the run advances while this node computes a whole one.
+    """
+    if run_speed(wanted) >= wanted:
+        return wanted
+    low, high = 1.0, wanted
+    for _ in range(BISECTIONS):
+        middle = math.sqrt(low * high)
+        if run_speed(middle) >= middle:
+            low = middle
+        else:
+            high = middle
+    return low
 
 
 class Expected(NamedTuple):

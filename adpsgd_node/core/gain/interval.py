@@ -75,6 +75,8 @@ class Situation(Link):
     ruled_out: RuledOut = RuledOut.NOTHING
     divisor: float = 1.0
     """k: this node's steps have 1/k of the script's micro-batches."""
+    has_fixed_steps: bool = False
+    """Whether k must fall if the speed-up falls below it; see `core/gain/division.py`."""
 
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
@@ -112,13 +114,23 @@ def speed_at(situation: Situation, estimates: Estimates, steps: float, *, by_cha
 
     by_changes: take the similarity of the changes for c, even if that of the gradients is known.
     """
-    similarity, divisor = similarity_at(estimates.similarity.value, steps / estimates.interval.steps), situation.divisor
+    speed_up = _speed_up_at(situation, estimates, steps, situation.divisor, by_changes=by_changes)
+    if situation.has_fixed_steps and speed_up < situation.divisor:
+        # The node would then take larger parts, which lowers the speed-up once more.
+        speed_up = _speed_up_at(situation, estimates, steps, speed_up, by_changes=by_changes)
+    return speed_up / (1 + situation.cost / steps)
+
+
+def _speed_up_at(
+    situation: Situation, estimates: Estimates, steps: float, divisor: float, *, by_changes: bool
+) -> float:
+    similarity = similarity_at(estimates.similarity.value, steps / estimates.interval.steps)
     of = functools.partial(Gain.of, situation.nodes, situation.machines, divisor=divisor, noise=estimates.noise)
     signals = estimates.signals(similarity, steps, divisor)[: 2 if estimates.has_gradients and not by_changes else 1]
     gain = max((of(alike, steps, ceiling=ceiling) for alike, ceiling in signals), key=lambda gain: gain.speed_up)
     if not (by_changes or situation.ruled_out):
         gain = estimates.with_smoothing(gain, steps, divisor)
-    return gain.speed_up / (1 + situation.cost / steps)
+    return gain.speed_up
 
 
 def _longest(situation: Situation, estimates: Estimates) -> float:

@@ -125,6 +125,12 @@ class Participants:
         fastest = max(filter(None, (self._speed(node, now) for node in self._batches)), default=0.0)
         return own / fastest if own and own < fastest else 1.0
 
+    def speed_of_all(self, now: float) -> float:
+        """Return the speed of the nodes that average, in units of this node's. One of unknown speed counts as 1."""
+        speeds = [self._speed(node, now) for node in self._batches if self._takes_part(node, now)]
+        own = self._speed(self._own, now)
+        return max(1.0, sum(speed / own if own and speed is not None else 1.0 for speed in speeds))
+
     def _machines(self, nodes: Iterable[NodeId], now: float) -> float:
         speeds = [self._speed(node, now) for node in nodes]
         fastest = max(filter(None, speeds), default=1.0)

@@ -7,7 +7,6 @@ with the run trains its next step. One that is behind makes dry steps, which tak
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
 from random import Random
 
 LEAST_SPREAD = 5
@@ -16,6 +15,8 @@ FAR_SPREADS = 4
 """A script that is behind by so many times the spread has another learning rate than the run, and must not train."""
 ALLOWED_LEAD = 2.0
 """Steps by which a script may seem ahead of the run without larger parts, as news of other nodes comes late."""
+GROWTH_PER_LEAD = 0.25
+"""Each further step of its lead adds so much to the script's parts."""
 
 
 class Turn(enum.IntEnum):
@@ -50,35 +51,59 @@ def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = Tr
     return Turn.REAL if steps <= spread_of(nodes) and draw * (steps + 1) < 1 else Turn.DRY
 
 
-def choose_part(wanted: int, whole: int, lead: float, steps_left: float) -> int:
-    """Return how many of a step's `whole` micro-batches are real.
+def choose_part(wanted: float, whole: int, lead: float, steps_left: float) -> float:
+    """Return how many of a step's `whole` micro-batches should be real, as a mean.
 
-    A plain loop has only the steps of one machine, so the run must keep up with the script. If the part that the daemon
-    wants is too small for that, the script gets ahead, and each step of its lead adds a micro-batch.
+    The daemon wants a part with which it expects the run to keep up with the script. If the script gets ahead all the
+    same, as when a node has just died, larger parts let the run catch up.
 
     lead: the steps by which the script is ahead of the run.
     steps_left: the steps that the script has left to make up for that.
     """
     allowed = min(ALLOWED_LEAD, steps_left - 1)
-    return min(whole, wanted + max(0, int(lead - allowed)))
+    return min(whole, wanted * (1 + GROWTH_PER_LEAD * max(0.0, lead - allowed)))
 
 
-def draw_weights(part: int, whole: int, dice: Random, *, first: int = 0, needs_last: bool = False) -> Sequence[float]:
-    """Return the weight of each micro-batch of a divided step; 0 for a dry one.
+class MicroBatchDraw:
+    """Draws the real micro-batches of one script's divided steps.
 
-    A real micro-batch has the inverse of its chance to be real as its weight. So the mean gradient is that of the whole
-    step, however the script weights its micro-batches.
+    Each place in a step is equally likely to be real, and a real micro-batch has the inverse of its chance as its
+    weight. So the mean gradient is that of the whole step, however the script weights its micro-batches.
 
-    first: the micro-batches at the start that must be real. The real ones are then not drawn, but lie in a row.
-    needs_last: whether the last one must be real, as ranks exchange their gradients in its backward pass.
+    The places are dealt as from a shuffled deck, so all have had their turn before one is real again. If each place has
+    a task of its own, independent draws would add much noise.
     """
-    if first and needs_last:
-        return [1.0] * whole
-    if needs_last:
-        return [*draw_weights(max(1, part - 1), whole - 1, dice), 1.0]
-    part = min(whole, max(part, first))
-    real = range(part) if first else dice.sample(range(whole), part)
-    weights = [0.0] * whole
-    for place in real:
-        weights[place] = whole / part
-    return weights
+
+    def __init__(self, dice: Random) -> None:
+        self._dice = dice
+        self._deck: list[int] = []
+        self._places = range(0)
+        """The places that the deck was made of."""
+
+    def weights(self, part: int, whole: int, *, first: int = 0, needs_last: bool = False) -> list[float]:
+        """Return the weight of each micro-batch of a step; 0 for a dry one.
+
+        One that must be real stands only for itself, so a step may have more real micro-batches than `part`.
+
+        first: the micro-batches at the start that must be real.
+        needs_last: whether the last one must be real, as ranks exchange their gradients in its backward pass.
+        """
+        places = range(first, whole - needs_last)
+        count = max(1, part - first - needs_last)
+        if count >= len(places):
+            return [1.0] * whole
+        weights = [0.0 if place in places else 1.0 for place in range(whole)]
+        for place in self._deal(places, count):
+            weights[place] = len(places) / count
+        return weights
+
+    def _deal(self, places: range, count: int) -> list[int]:
+        if places != self._places:
+            self._places, self._deck = places, []
+        dealt, self._deck = self._deck[:count], self._deck[count:]
+        if missing := count - len(dealt):
+            fresh = self._dice.sample([place for place in places if place not in dealt], missing)
+            self._deck = [place for place in places if place not in fresh]
+            self._dice.shuffle(self._deck)
+            dealt += fresh
+        return dealt

@@ -26,7 +26,7 @@ class Divider:
         self._logged_divisor = 1.0
         self._log = EventLog("node")
 
-    def follow(self, header: Header, now: float) -> int:
+    def follow(self, header: Header, now: float) -> float:
         """Show the controller the script's offer, and return the value for `Header.part`.
 
         Publish the gain before that value, so that no larger step ever gets the gain of a smaller one.
@@ -39,12 +39,21 @@ class Divider:
         if may_divide and not (controller.has_exchanged or self._has_asked):
             self._has_asked = self._exchange()
         meter.count()
-        offer = Offer(whole=whole, part=own, any_part=bool(header.any_part), optimizer_time=header.optimizer_time)
+        offer = Offer(
+            whole=whole,
+            part=own,
+            any_part=bool(header.any_part),
+            optimizer_time=header.optimizer_time,
+            has_fixed_steps=bool(header.has_fixed_steps),
+        )
         part = controller.part(offer, now, may_divide=may_divide)
         controller.script_batch = header.own_step_size.batch if whole else 0
-        self.shown = (own, whole) if own < whole else (0, 0)
-        if whole > 1 and own == part:
-            self._report(own, whole)
+        # Steps that follow a mean differ by a micro-batch, which is no change to show.
+        has_followed = abs(own - part) < 1
+        usual = round(part) if has_followed else own
+        self.shown = (usual, whole) if usual < whole else (0, 0)
+        if whole > 1 and has_followed and not controller.part_warms_up:
+            self._report(usual, whole)
         return part
 
     def _report(self, part: int, whole: int) -> None:

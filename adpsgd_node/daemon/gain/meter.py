@@ -13,6 +13,7 @@ from adpsgd_node.core.membership.member import HOLDING
 from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.daemon.gain.own_change import OwnChange
+from adpsgd_node.daemon.gain.publishing import least_weight
 from adpsgd_node.ids import NodeId
 
 
@@ -60,8 +61,9 @@ class GainMeter:
             return Gain()
         self.count()
         if recompute or self._gain is None:
-            trained = self._run.state.toward_target(self._swim.progress.totals())
-            self.controller.done = trained / (self._run.target_samples or math.inf)
+            totals = self._swim.progress.totals()
+            self.controller.done = self._run.state.toward_target(totals) / (self._run.target_samples or math.inf)
+            self.controller.least_weight = least_weight(self._run, totals)
             self._gain = self.controller.gain()
         return self._gain
 

@@ -9,12 +9,14 @@ from adpsgd_node.model_buffer import Header
 
 
 def sample_weight(gain: Gain, run: Run, totals: Totals, *, own: bool = False) -> float:
-    """Return how much one sample counts toward the run's target at present. own: one of this node.
+    """Return how much one sample counts toward the run's target at present. own: one of this node."""
+    return max(gain.own_weight if own else gain.weight, least_weight(run, totals))
 
-    If the run may train only so many extra samples, they are spread evenly over the rest of the run.
-    """
+
+def least_weight(run: Run, totals: Totals) -> float:
+    """Return the weight that spreads the extra samples which the run may still train evenly over its rest."""
     spare, left = run.max_extra - totals.extra, max(0, run.target_samples - totals.weighted)
-    return max(gain.own_weight if own else gain.weight, left / (left + spare)) if spare > 0 else 1.0
+    return left / (left + spare) if spare > 0 else 1.0
 
 
 def publish(header: Header, gain: Gain, run: Run, totals: Totals, weighted_target: int) -> OuterRule:
