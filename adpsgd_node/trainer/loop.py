@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.core.loop.pace import spread_of
 from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
 from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
@@ -43,6 +44,7 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
+from adpsgd_node.trainer.dry.held_weights import HeldWeights
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.loop_driver import LoopDriver
@@ -63,6 +65,8 @@ from adpsgd_node.trainer.training import Restored, Training
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
+LONG_STRETCH = 64
+"""So many times the pace's spread of no-op steps in a row show that the node has missed a part of the run."""
 
 Driver = TypeVar("Driver", bound=LoopDriver)
 
@@ -179,6 +183,11 @@ class Loop:
         self._data_watch = DataWatch(host.compare_data)
         self._buffers = KeptBuffers(training.model)
         """A copy of buffers such as BatchNorm's statistics, to undo what the forward passes of no-op batches change."""
+        exchanged = (entry.tensor for entry in training.guard.inventory.exchanged)
+        self._weights = HeldWeights(
+            [one for one in exchanged if isinstance(one, torch.nn.Parameter)], training.optimizers
+        )
+        self._no_ops_in_a_row = 0
         last_step = last_step_of(training.optimizers[0])
         self.check.epoch_before_restart = last_step.epoch if last_step else 0
         self._pass_ended_at, self._pause_s = 0.0, last_step.pause_s if last_step else 0.0
@@ -499,11 +508,16 @@ class Loop:
         steps, passes = self.steps, self.passes
         if self.has_all_iterations and ITERATIONS.step_is_dry:
             self._begin_dry_step()
+            self._hold_weights()
             return True
         if steps.detached:
             steps.begin(no_op=self._skips_step)
             if self.memory.is_watching:
                 self.memory.before_step(trains=not steps.no_op, skips=steps.no_op)
+            if self.has_all_iterations and steps.no_op:
+                self._hold_weights()
+            else:
+                self._weights.forget()
             return steps.no_op
         if not steps.made:
             note_training()  # another thread may have called `join`
@@ -511,6 +525,12 @@ class Loop:
         steps.begin(no_op=self._skips_step or (not steps.made and self._rate_is_unproven()))
         if steps.no_op or self.memory.is_watching:
             self.memory.before_step(trains=not steps.no_op, skips=steps.no_op and (self.skipping or self.run().ended))
+        if self.has_all_iterations and steps.no_op:
+            self._hold_weights()
+        elif self._weights.are_held:
+            self._weights.release()
+        if not steps.no_op:
+            self._no_ops_in_a_row = 0
         if self.driver.start_is_open:
             self.driver.settle_start()
         if first_of_pass := passes.current is not None and not passes.current.stepped:
@@ -531,6 +551,15 @@ class Loop:
             self.memory.before_step(trains=False, skips=self.skipping or self.run().ended)
         if self.rates.has_plateau and not steps.detached:
             self.rates.before_own_step(first_of_pass=False, skipping=self.skipping)
+
+    def _hold_weights(self) -> None:
+        """Before a no-op step, undo the script's own changes of a model that does not take part in these steps."""
+        self._no_ops_in_a_row += 1
+        is_long = self._no_ops_in_a_row > LONG_STRETCH and self._no_ops_in_a_row > LONG_STRETCH * spread_of(
+            self.nodes()
+        )
+        if not self.steps.made or self.steps.detached or is_long:
+            self._weights.hold()
 
     def end_step(self) -> int:
         """Count the round that has ended, and return the samples that it adds to the run."""
@@ -618,6 +647,7 @@ class Loop:
         self.agreement.close()
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
+        self._weights.forget()
         self._finished = finished and (bool(self.passes.sizes) or self.driver.skips_steps_after_end)
         if self._first_batches is not None:
             self._first_batches.close()
@@ -641,6 +671,7 @@ class Loop:
         """Let the script's loaders and counters work as under plain Python, if the node has finished."""
         if self._finished:
             self._finished = False
+            self._weights.forget()
             self.driver.release()
 
     def _end_summary(self) -> None:
@@ -700,6 +731,7 @@ class Loop:
             self.agreement.skip_pass()
             return False
         epochs = self.passes.epochs_at(self.run().target)
+        self._weights.forget()
         has_agreed = self.agreement.pass_ended(
             this.epoch,
             max(0, epochs - this.epoch - 1) if epochs else None,

@@ -38,6 +38,7 @@ class Pacer:
         can_repeat: whether the step may be dry.
         """
         loop = self._loop
+        loop.training.copies.averages.reach(position)
 
         def choose() -> int:
             run = loop.run()

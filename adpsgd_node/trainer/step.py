@@ -243,6 +243,5 @@ class Step:
     def _position(self) -> Position:
         """Return how far this script and the run have come, for the script's moving averages."""
         steps = self.loop.steps
-        has_gain, is_awaited = bool(self.view.rate_factor), steps.tried - steps.awaited_at <= 1
         samples = steps.samples + int(steps.left_out_samples)
-        return Position(samples, self.loop.run().progress, steps.passes.epoch, has_gain, is_awaited)
+        return Position(samples, self.loop.run().progress, steps.passes.epoch, has_gain=bool(self.view.rate_factor))

@@ -79,8 +79,6 @@ class Steps:
         """The script's position at the end of its next step, if it makes all its iterations; else 0."""
         self.has_fixed_epochs = False
         """Whether the script takes `len(loader)` batches as an epoch, so that each node makes all its steps."""
-        self.awaited_at = -math.inf
-        """The value of `tried` when a counter that follows the run last took a value with `n % k == r`."""
         self.owed = 0.0
         """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
         self.length = 0

@@ -13,6 +13,7 @@ is computed: a script may gain less time, but never gets a false value.
 | the random numbers          | `generators`                             |
 | the calls of the model      | `calls`, with `effects` and `kept`       |
 | the gradients               | `gradients`                              |
+| the weights, in catching up | `held_weights`                           |
 
 `trainer/pacer.py` decides which steps are dry.
 """

@@ -5,6 +5,9 @@ the model are read, without waiting for the device. A twin that moves toward the
 says how much of that move one machine would have added. This file adds that part, saves the average in checkpoints, and
 restarts it when the node takes over another node's model. A twin that does anything else is never written to.
 
+A script that makes all its iterations misses no update, so its averages are only saved, restarted, and updated with the
+final model.
+
 Each node has its own averages: they are not exchanged.
 """
 
@@ -64,6 +67,8 @@ class MovingAverages:
         self._stored: dict[str, Mapping[str, Any]] = {}
         """The averages of a checkpoint that are still to be loaded, by name. A script may create its average late."""
         self._steps, self._search_at_step, self._search_at_s = 0, 1, 0.0
+        self._script_position: float | None = None
+        """The samples of one machine at the script's present step; None unless the script makes all its iterations."""
         self._find(self._search)
         # No variable on the stack may lead to a copy of the model, as when only a hook's closure has it.
         if others := [one for one in own_instances(type(model)) if one is not model]:
@@ -93,10 +98,23 @@ class MovingAverages:
         for one in self._watched.values():
             one.repeat_update()
 
+    def reach(self, position: float) -> None:
+        """Note the position of a script that makes all its iterations, and load the averages that were saved there.
+
+        The script's dry iterations from there on make the updates that its node has missed.
+        """
+        self._script_position = position
+        if not self._stored:
+            return
+        for name in self._stored.keys() & self._watched.keys():
+            saved_at = self._stored[name].get("progress")
+            if isinstance(saved_at, int) and position >= saved_at:
+                self._watched[name].load(self._stored.pop(name), None)
+
     def before_step(self, locate: Callable[[], Position] | None = None) -> None:
         """Read the twins, and correct the averages. Call it before optimizers or deltas change the weights.
 
-        locate: returns the present position; None if no updates are to be added.
+        locate: returns the present position; None if the script misses no updates.
         """
         self._steps += 1
         if self._steps == self._search_at_step or time.monotonic() > self._search_at_s:
@@ -129,7 +147,7 @@ class MovingAverages:
 
     def capture(self, take: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
         """Return the averages for a checkpoint, as tensors and plain values. take: copies a tensor to the CPU."""
-        states = {name: one.capture(take) for name, one in self._watched.items()}
+        states = {name: one.capture(take, self._script_position) for name, one in self._watched.items()}
         return {name: state for name, state in states.items() if state} | self._stored
 
     def tensors(self) -> list[torch.Tensor]:
@@ -218,6 +236,8 @@ class _Watched:
         """The rate of the last update that was no copy, and the one in the checkpoint from which the twin is loaded."""
         self._final_rate = 0.0
         """The rate of `repeat_update`; 0 for a twin that is left alone."""
+        self._updated_at = 0
+        """The step before which the last update was seen."""
         self._rises: dict[str, float] = {}
         """How far each integer of the wrapper has risen since the last update."""
         self._counters: dict[str, int] = {}
@@ -283,7 +303,7 @@ class _Watched:
         """Whether the twin has proven to be an average that checkpoints keep."""
         return bool(self._rate) and not (self._is_outdated or self._from_zero)
 
-    def capture(self, take: Callable[[torch.Tensor], torch.Tensor]) -> dict[str, Any]:
+    def capture(self, take: Callable[[torch.Tensor], torch.Tensor], script_position: float | None) -> dict[str, Any]:
         """Return the state of an average; nothing for any other twin."""
         if not self.is_stored or not (tensors := self.twin.tensors()):
             return {}
@@ -295,7 +315,7 @@ class _Watched:
             # Numbers that have not changed are settings, which the user may edit before a restart.
             "numbers": {name: value for name, value in numbers.items() if value != self._first_numbers.get(name)},
             "rate": self._rate,
-            "progress": position.progress if position else 0,
+            "progress": position.progress if position else int(script_position or 0),
         }
 
     def load(self, state: Mapping[str, Any], position: Position | None) -> bool:
@@ -379,7 +399,8 @@ class _Watched:
             if follows:
                 self._warn("lags behind the run, as it begins at 0. Let it begin as a copy of the weights")
             return
-        if self._stored_rate and rate > 10 * self._stored_rate:
+        # With dry iterations, a change between two real steps stands for any number of updates.
+        if self._stored_rate and now.position is not None and rate > 10 * self._stored_rate:
             self._warn("begins again, as its decay does. Compute the decay from the script's counter of steps")
         self._stored_rate, self._from_zero = 0.0, False
         if rate < COPY_RATE:
@@ -397,6 +418,9 @@ class _Watched:
                 self._final_rate = float(follows and not is_copy and self._missing.gap == 1)
             elif self._final_rate or self._missing.log_decay > lag:
                 self._final_rate = rate
+        elif not is_copy:
+            self._final_rate = rate if now.step == self._updated_at + 1 else 0.0
+        self._updated_at = now.step
         steady = {1, self._missing.gap} - {0}
         self._counters, self._rises = {name: int(rise) for name, rise in self._rises.items() if rise in steady}, {}
 

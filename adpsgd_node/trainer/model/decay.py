@@ -38,8 +38,6 @@ class Position:
     """The epoch of the script's latest pass over its loader."""
     has_gain: bool = True
     """Whether the run has the gain of `--adascale`. Without it, a step does not stand for several of one machine."""
-    is_awaited: bool = False
-    """Whether a counter that shows the run's step has just had a value that the script tests for with `%`."""
 
 
 def fitted_rate(before: Values, after: Values, weights: Values) -> float:
@@ -70,8 +68,6 @@ class MissingUpdates:
         """Progress that the run has made without this script, which the next update is to make up for."""
         self._last: tuple[int, Position] | None = None
         self._gaps = deque[int](maxlen=GAPS)
-        self._all_awaited = True
-        """Whether each update has come at such a value, so that the script updates as often as on one machine."""
         self._first_span, self._further = 0.0, 0
         """1 / rate at the first update or the last copy, and the number of updates since."""
         self._is_mean = False
@@ -89,7 +85,6 @@ class MissingUpdates:
             return
         self.gap, samples = step - last[0], position.samples - last[1].samples
         self._gaps.append(self.gap)
-        self._all_awaited &= position.is_awaited
         # A plain mean over this node's steps weighs all parts of the run alike, as on one machine.
         if samples <= 0 or (self._is_mean and self._further):
             return
@@ -104,7 +99,7 @@ class MissingUpdates:
     def _counts_own_steps(self, *, new_epoch: bool) -> bool:
         """Return whether the script updates the average after a fixed number of this node's steps.
 
-        Otherwise it goes by epochs, by the clock, or by a counter that shows the run's step, and no update is missing.
+        Otherwise it goes by epochs, by the clock, or by the run's step, and no update is missing.
         """
         regular = self._gaps.count(self.gap) >= max(2, 0.75 * len(self._gaps))
-        return self.gap == 1 or (regular and not new_epoch and not self._all_awaited)
+        return self.gap == 1 or (regular and not new_epoch)

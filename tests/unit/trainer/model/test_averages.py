@@ -17,7 +17,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.model import averages as averages_module
 from adpsgd_node.trainer.model.averages import MovingAverages
-from adpsgd_node.trainer.model.decay import MissingUpdates, Position
+from adpsgd_node.trainer.model.decay import Position
 
 pytestmark = pytest.mark.extended
 
@@ -441,16 +441,6 @@ def test_a_copy_that_the_script_drops_is_freed() -> None:
     run.train(lambda _: None, 9)
 
 
-@pytest.mark.parametrize(("is_awaited", "is_missed"), [(True, False), (False, True)])
-def test_updates_at_the_period_of_a_counter_that_follows_the_run_are_complete(
-    is_awaited: bool, is_missed: bool
-) -> None:
-    missing = MissingUpdates()
-    for update in range(10):
-        missing.updated(5 * update, Position(5 * update, 10 * update, is_awaited=is_awaited), 0.01)
-    assert (missing.count > 0) == is_missed
-
-
 def test_frozen_weights_that_are_quantized_are_never_moved() -> None:
     def quantized() -> nn.Module:
         model = network()
@@ -478,3 +468,68 @@ def test_an_average_gets_one_update_with_the_agreed_model_and_a_copy_gets_none(r
     run.advance(100)  # the other nodes' part of the agreement
     averages.agreed()
     torch.testing.assert_close(average.result(), before.lerp(flat(run.model), moved), rtol=0, atol=1e-3)
+
+
+def make_all_iterations(run: Run, average, *, first: int = 0, until: int = STEPS, dry_until: int = 0) -> None:
+    """Update in each step. The model moves in the real ones, which come in an uneven rhythm, as far as the run has."""
+    for step in range(first, until):
+        if run.averages is not None:
+            run.averages.reach(step)
+        if step >= dry_until and step % 23 in (0, 1, 3, 5, 8):
+            if run.averages is not None:
+                run.averages.before_step(None)
+            run.advance(step + 1 - run.step)
+        with torch.no_grad():
+            average(run)
+
+
+def with_all_iterations(kind, *, joins: bool) -> tuple[Run, Lerp]:
+    run = Run()
+    average = kind(run.model)
+    if joins:
+        run.join()
+    make_all_iterations(run, average)
+    return run, average
+
+
+@pytest.mark.parametrize("kind", [Lerp, RampEMA, EveryFifthEMA, OfTorch, PlainMean, Sum])
+def test_a_script_with_all_iterations_gets_no_further_updates(kind) -> None:
+    assert torch.equal(*(with_all_iterations(kind, joins=joins)[1].result() for joins in (True, False)))
+
+
+@pytest.mark.parametrize("kind", [Lerp, RampEMA, OfTorch])
+def test_a_script_that_catches_up_gets_its_average_where_it_was_saved(kind) -> None:
+    run = Run()
+    average = kind(run.model)
+    run.join()
+    make_all_iterations(run, average, until=301)
+    saved = run.averages.capture(torch.clone)
+
+    run = Run()
+    average = kind(run.model)
+    averages = run.join()
+    run.advance(353)
+    averages.restore(saved)
+    averages.took_model()
+    make_all_iterations(run, average, dry_until=353)
+    assert (average.result() - with_all_iterations(kind, joins=False)[1].result()).abs().max() < 0.01
+    assert abs(getattr(average, "updates", STEPS) - STEPS) <= 1
+
+
+def test_the_average_of_a_late_script_with_all_iterations_begins_from_the_runs_model() -> None:
+    run = Run()
+    average = Lerp(run.model)
+    averages = run.join()
+    run.advance(100)
+    averages.joined()
+    make_all_iterations(run, average, dry_until=100, until=101)
+    assert (average.result() - flat(run.model)).abs().max() < 0.002
+
+
+@pytest.mark.parametrize(("kind", "moves"), [(Lerp, True), (Reference, False), (Target, False)])
+def test_the_average_of_a_script_with_all_iterations_gets_the_agreed_model(kind, moves: bool) -> None:
+    run, average = with_all_iterations(kind, joins=True)
+    before = average.result()
+    run.advance(100)
+    run.averages.agreed()
+    assert torch.equal(average.result(), before) != moves
