@@ -163,7 +163,8 @@ import warnings
 from torch import save
 warnings.filterwarnings("ignore")
 again, schedule = os.path.exists("epoch_0.pt"), torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40)
-for epoch in range(6):
+{JOIN.format("")}loader = node.loader(loader)
+for epoch in range(5):
     for inputs, _ in loader:
         {STEP}; schedule.step()
     save(again, f"epoch_{{epoch}}.pt")
@@ -171,6 +172,7 @@ for epoch in range(6):
         save(again, file)
     if epoch == 2 and not again:
         raise ConnectionError
+node.finish()
 """
     node = start(nodes, SGD + code, "--auto", "--epochs=5", "--max-restarts=1")
     assert await node.ended() == 0, node.text()

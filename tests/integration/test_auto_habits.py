@@ -124,6 +124,14 @@ async def test_a_loader_that_cannot_be_followed_is_named(nodes: Nodes, habit: st
     assert not stages(node)
 
 
+@pytest.mark.slow
+async def test_a_script_can_be_said_to_train_without_its_unseen_loader(nodes: Nodes) -> None:
+    code = "unused, optimizer = Loader(data, 32), sgd(model)\nfor _ in range(20): step(model, optimizer, inputs)"
+    node = start(nodes, UNSEEN + code, "--without-loader")
+    assert await node.ended() == 0, node.text()
+    assert "training is finished" in node.text()
+
+
 FOLD = "other = nn.Linear(8, 1)\nstage(other, sgd(other), loader, 2)\n"
 NEW_HEAD = "model[1] = nn.Linear(8, 5)\nstage(model, sgd(model), loader, 2)\nassert model[1].out_features == 5\n"
 

@@ -1,8 +1,6 @@
-"""Under `--auto`, nodes do not go on with the same batches, and claim no speed-up for a loop that they cannot share."""
+"""Under `--auto`, nodes do not go on with the same batches, and share the loop of an installed engine."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 
@@ -18,13 +16,14 @@ torch.set_num_threads(1)
 rows = torch.randn(320, 8, generator=torch.Generator().manual_seed(0))
 loader, model = DataLoader(TensorDataset(rows), 16, shuffle=True), nn.Linear(8, 1)
 optimizer, steps = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5), []
+backwards = []
+model.weight.register_hook(lambda _: backwards.append(time.sleep(0.02)))  # only a real step takes time
 
 def step(batch):
     optimizer.zero_grad()
     model(batch[0]).square().mean().backward()
     optimizer.step()
     steps.append(None)
-    time.sleep(0.02)
     if len(steps) == 1:
         os.close(os.open(f"{GATE}-{os.getpid()}", os.O_CREAT))
         while len(glob.glob(f"{GATE}-*")) < 2: time.sleep(0.02)
@@ -79,14 +78,16 @@ def run(loader, epochs, work):
 """
 
 
-async def test_an_engine_with_epochs_of_a_fixed_length_gets_one_message_and_no_speed_up(nodes: Nodes) -> None:
+async def test_an_engine_with_epochs_of_a_fixed_length_makes_all_its_steps_and_trains_a_part(nodes: Nodes) -> None:
     (library := nodes.folder / "site-packages").mkdir()
     (library / "engine.py").write_text(ENGINE)
-    code = f"sys.path.append({str(library)!r})\nimport engine\nengine.run(loader, 6, step)"
+    code = f"""
+sys.path.append({str(library)!r})
+import engine
+engine.run(loader, 6, step)
+print("steps", len(steps), "of which some were dry:", len(backwards) < 110)
+"""
     for node in await two_nodes(nodes, code):
         assert await node.ended() == 0, node.text()
-        (warning,) = node.script_warnings()
-        assert "each node makes all steps, and no time is saved" in warning
-        assert "with --epochs" not in node.text()
-        assert "more than one machine" not in node.text()
-        assert all(float(claim) <= 1 for claim in re.findall(r"run was about (\S+) times", node.text()))
+        assert "steps 120 of which some were dry: True" in node.text()
+        assert not node.script_warnings()

@@ -56,7 +56,7 @@ json.dump(seen, open(f"{folder}/{name}-{rank}.json", "w"))
 
 
 @pytest.mark.slow
-async def test_a_late_node_with_two_ranks_is_at_the_runs_step_and_saves_the_runs_model(nodes: Nodes) -> None:
+async def test_a_late_node_with_two_ranks_makes_all_steps_and_saves_the_runs_model(nodes: Nodes) -> None:
     (nodes.folder / "project.py").write_text(PROJECT)
     (script := nodes.folder / "train.py").write_text(SCRIPT)
     options, words = ("--auto", "--max-restarts=0", "--emulate-step-ms=20"), [str(script), str(nodes.folder)]
@@ -66,16 +66,14 @@ async def test_a_late_node_with_two_ranks_is_at_the_runs_step_and_saves_the_runs
     for node in (a, b):
         assert await node.ended() == 0, node.text()
         assert "training is finished" in node.text()
-        assert node.text().count("the run's step is shown by the script's counter self.step") == 1
+        assert node.text().count("it ends by the script's counter self.step") == 1
         # The fork server of the tests has imported torchrun's module, of which Python warns.
         assert not [line for line in node.script_warnings() if "<frozen runpy>" not in line]
         saved = torch.load(nodes.folder / f"{node.name}-300.pt")
         torch.testing.assert_close(saved, load_file(node.model), rtol=0, atol=0)
         torch.testing.assert_close(saved["weight"], torch.ones(1, 8), rtol=0, atol=0.01)
     first, second = (json.loads((nodes.folder / f"b-{rank}.json").read_text()) for rank in range(2))
-    assert first == second == sorted(set(first))
-    assert {100, 150, 200, 300} <= set(first)
-    assert len([step for step in first if step < 150]) < 15
+    assert first == second == list(range(301))
 
 
 STREAM = """
