@@ -1,6 +1,6 @@
 """An ordinary script for one machine that fine-tunes the transformer of `script.py` with gradient accumulation.
 
-Each micro-batch sleeps until it has lasted `--step-s`, so that many nodes fit on few cores.
+Each micro-batch's backward pass sleeps until the micro-batch has lasted `--step-s`, so many nodes fit on few cores.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from speed_up.script import Transformer, parse, wait_for, warm_cosine
+from speed_up.script import SimulatedCompute, Transformer, parse, wait_for, warm_cosine
 
 ACCUMULATION = 32
 
@@ -33,24 +33,22 @@ def main(options: argparse.Namespace) -> None:
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: warm_cosine(step / steps))
 
     wait_for(options.start)
-    due = time.monotonic()
+    compute = SimulatedCompute(model, options.step_s)
     for _ in range(options.epochs):
         for index, (batch, wanted) in enumerate(loader):
+            compute.begin_iteration()
             (functional.cross_entropy(model(batch), wanted) / ACCUMULATION).backward()
-            due = max(due + options.step_s, time.monotonic())
-            time.sleep(max(0.0, due - time.monotonic()))  # simulated compute
             if (index + 1) % ACCUMULATION == 0:
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
                 optimizer.step()
                 optimizer.zero_grad()
                 scheduler.step()
-                last_step = time.time()
-                torch.save(model.state_dict(), f"step-{last_step:.3f}.pt")
+                torch.save(model.state_dict(), f"step-{time.time():.3f}.pt")
     ended = time.time()
 
     with torch.no_grad():
         loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
-    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": last_step, "ended": ended}))
+    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": compute.ended_at, "ended": ended}))
 
 
 if __name__ == "__main__":

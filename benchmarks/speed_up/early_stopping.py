@@ -1,7 +1,7 @@
 """The everyday script for one machine: it validates after each epoch, stops early, and tests its best epoch's model.
 
-It trains the convolutional net of `script.py` with SGD. A training batch sleeps until it has lasted `--step-s`, and a
-batch of the validation for a third of that, so that many nodes fit on few cores.
+It trains the convolutional net of `script.py` with SGD. A training batch sleeps in its backward pass until it has
+lasted `--step-s`, and a batch of the validation for a third of that, so that many nodes fit on few cores.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from speed_up.script import convolutional, parse, wait_for
+from speed_up.script import SimulatedCompute, convolutional, parse, wait_for
 
 PATIENCE = 5
 VALIDATED_PART = 0.2
@@ -28,13 +28,12 @@ FORWARD_PART = 1 / 3
 Loader = DataLoader[tuple[Tensor, ...]]
 
 
-def train(model: nn.Module, loader: Loader, optimizer: torch.optim.Optimizer, step_s: float) -> None:
+def train(model: nn.Module, loader: Loader, optimizer: torch.optim.Optimizer, compute: SimulatedCompute) -> None:
     model.train()
     for batch, wanted in loader:
-        due = time.monotonic() + step_s
+        compute.restart()
         optimizer.zero_grad()
         functional.cross_entropy(model(batch), wanted).backward()
-        time.sleep(max(0.0, due - time.monotonic()))  # simulated compute
         optimizer.step()
 
 
@@ -63,10 +62,10 @@ def main(options: argparse.Namespace) -> None:
     optimizer = torch.optim.SGD(model.parameters(), options.rate, momentum=0.9)
 
     wait_for(options.start)
+    compute = SimulatedCompute(model, options.step_s)
     best, waited, history = math.inf, 0, []
     for _ in range(options.epochs):
-        train(model, training, optimizer, options.step_s)
-        last_step = time.time()
+        train(model, training, optimizer, compute)
         loss = validate(model, validation, options.step_s)
         history.append(loss)
         if loss < best:
@@ -82,7 +81,8 @@ def main(options: argparse.Namespace) -> None:
     with torch.no_grad():
         test_loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
     epochs = {"epochs": len(history), "epoch_steps": epoch_steps}
-    Path("result.json").write_text(json.dumps({"loss": test_loss, "last_step": last_step, "ended": ended, **epochs}))
+    result = {"loss": test_loss, "last_step": compute.ended_at, "ended": ended, **epochs}
+    Path("result.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":

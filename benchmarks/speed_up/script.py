@@ -1,7 +1,7 @@
 """An ordinary training script for one machine, which knows nothing of adpsgd-node.
 
-It trains a small transformer on bytes with AdamW, or a convolutional net with BatchNorm on curves with SGD. Each step
-sleeps until it has lasted `--step-s`, so that many nodes fit on few cores.
+It trains a small transformer on bytes with AdamW, or a convolutional net with BatchNorm on curves with SGD. Each step's
+backward pass sleeps until the step has lasted `--step-s`, so that many nodes fit on few cores.
 """
 
 from __future__ import annotations
@@ -99,16 +99,14 @@ def main(options: argparse.Namespace) -> None:
 
     if options.start:
         wait_for(options.start)
-    due = time.monotonic()
+    compute = SimulatedCompute(model, options.step_s)
     for _ in range(options.epochs):
         for batch, wanted in loader:
+            compute.begin_iteration()
             optimizer.zero_grad()
             functional.cross_entropy(model(batch), wanted).backward()
             if not inputs.is_floating_point():
                 nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            due = max(due + options.step_s, time.monotonic())
-            time.sleep(max(0.0, due - time.monotonic()))
-            last_step = time.time()
             optimizer.step()
             scheduler.step()
             if options.go_on and scheduler.last_epoch >= FIRST_STEPS and not options.go_on.exists():
@@ -118,7 +116,37 @@ def main(options: argparse.Namespace) -> None:
     with torch.no_grad():
         loss = functional.cross_entropy(model.eval()(test_inputs), test_labels).item()
     torch.save(model.state_dict(), "weights.pt")
-    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": last_step, "ended": ended}))
+    Path("result.json").write_text(json.dumps({"loss": loss, "last_step": compute.ended_at, "ended": ended}))
+
+
+class SimulatedCompute:
+    """Makes each backward pass of a model sleep until `seconds` have passed since the one before.
+
+    A dry iteration has no backward pass, and so does not sleep. Its own time comes on top, as on a real machine.
+    """
+
+    def __init__(self, model: nn.Module, seconds: float) -> None:
+        self.ended_at = 0.0
+        """When the last backward pass has ended, by `time.time`."""
+        self._seconds = seconds
+        self._due = self._began = time.monotonic()
+        self._has_slept = True
+        next(model.parameters()).register_post_accumulate_grad_hook(self._sleep)
+
+    def begin_iteration(self) -> None:
+        now = time.monotonic()
+        if not self._has_slept:
+            self._due += now - self._began
+        self._began, self._has_slept = now, False
+
+    def restart(self) -> None:
+        """Count the `seconds` of the next backward pass from here."""
+        self._due = time.monotonic()
+
+    def _sleep(self, _: Tensor) -> None:
+        self._due = max(self._due + self._seconds, time.monotonic())
+        time.sleep(max(0.0, self._due - time.monotonic()))
+        self._has_slept, self.ended_at = True, time.time()
 
 
 def wait_for(file: Path) -> None:

@@ -84,7 +84,9 @@ class Task:
         return functional.cross_entropy(model(windows[:, :-1]), windows[:, 1:])
 
     def log(self, loss: Tensor, windows: Tensor) -> None:
-        """Record that the windows are trained."""
+        """Record that the windows are trained, unless the iteration was dry."""
+        if not self._padding.has_waited:
+            return
         with (self.folder / f"steps{self.host}.jsonl").open("a") as log:
             log.write(json.dumps([time.monotonic(), loss.item(), self._padding.late_s, len(windows)]) + "\n")
 
@@ -115,6 +117,8 @@ class Padding:
         """done_at: returns when the machine ends work, given when it begins and how long it takes at speed 1."""
         self.late_s = 0.0
         """How much longer than planned the last passes took, as the processors were busy."""
+        self.has_waited = False
+        """Whether a backward pass has run since `begin`. A dry iteration has none."""
         self._done_at = done_at
         self._began = self._work_s = 0.0
         for index, block in enumerate(blocks):
@@ -123,6 +127,7 @@ class Padding:
     def begin(self, work_s: float) -> None:
         """Begin passes that take `work_s` at speed 1."""
         self._began, self._work_s = time.monotonic(), work_s
+        self.has_waited = False
 
     def _hold(self, block: nn.Module, part: float) -> None:
         """Make the backward pass leave `block` no earlier than when this part of the step's work is done."""
@@ -131,8 +136,7 @@ class Padding:
             due = self._done_at(self._began, part * self._work_s)
             time.sleep(max(0.0, due - time.monotonic()))
             self.late_s = time.monotonic() - due
+            self.has_waited = True
 
-        def watch(_block: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-            inputs[0].register_hook(wait)
-
-        block.register_forward_pre_hook(watch)
+        # The first parameter gets its gradient last. A forward hook would have dry iterations compute the model.
+        next(block.parameters()).register_hook(wait)  # type: ignore[no-untyped-call]
