@@ -369,6 +369,11 @@ class Loop:
                 self._pass_ended(this)
         self.between_batches()
 
+    def made_last_step(self, this: Pass) -> None:
+        """Agree on the epoch's model after the last step of a pass. A script may validate before the pass ends."""
+        if self.agreement.is_due:
+            self._agree_on_epoch(this)
+
     def leave_epoch(self, this: Pass) -> None:
         """End a skipped pass without a step, as the script leaves its epoch. Raises `SystemExit` if the node leaves."""
         self.host.between_batches()

@@ -28,6 +28,8 @@ class Program:
     """The file with the final model. A `*` stands for a name that differs between nodes."""
     saves_average: bool = False
     """Whether `last_file` has a moving average of the weights."""
+    shows_length: bool = True
+    """Whether its loop shows the run's length. If not, each node's rates are still compared step by step."""
     accumulates: bool = False
     """Whether each step has a fixed number of micro-batches, which the nodes must divide."""
 
@@ -78,6 +80,7 @@ PROGRAMS = (
         loss=r"held-out loss: ([\d.]+)",
         last_file="runs/detect/train/weights/last.pt",
         saves_average=True,
+        shows_length=False,
     ),
     _mmengine("epochs", "out/epoch_4.pth"),
     _mmengine("iterations", "out/iter_480.pth"),
@@ -89,6 +92,7 @@ PROGRAMS = (
         command="python ignite_engine.py",
         loss=r"held-out loss: ([\d.]+)",
         last_file="out/model_*.pt",
+        shows_length=False,
     ),
     Program(
         name="two-optimizers",

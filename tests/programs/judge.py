@@ -75,11 +75,13 @@ def faults(program: Program, result: Result) -> Iterator[str]:
     if not result.disagreement <= MAX_DISAGREEMENT:
         yield f"the nodes have ended with models that differ by {result.disagreement:.1e} of their norm"
     for name, node, distance in zip("ab", result.nodes, result.distances, strict=True):
-        if wrong := [fault for step in node.steps if (fault := _wrong_rate(step, alone))]:
+        # The run of a loop of unknown length has no target, and so no part that is done.
+        placed = node.steps if program.shows_length else []
+        if wrong := [fault for step in placed if (fault := _wrong_rate(step, alone))]:
             yield f"node {name} has a wrong rate in {len(wrong)} of {len(node.steps)} steps, first {wrong[0]}"
         if not program.has_trainer and [step.rates for step in node.steps] != [step.rates for step in alone.steps]:
             yield f"node {name} has not made one machine's {len(alone.steps)} steps at its rates, but {len(node.steps)}"
-        if (end := node.steps[-1].position) < 1 - MAX_SHIFT:
+        if placed and (end := placed[-1].position) < 1 - MAX_SHIFT:
             yield f"node {name} has made its last step at {end:.0%} of the run"
         if not node.loss <= LOSS_MARGIN * alone.loss:
             yield f"node {name} has a held-out loss of {node.loss:.4g}, and one machine of {alone.loss:.4g}"

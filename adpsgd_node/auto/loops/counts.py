@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass
 
 from adpsgd_node.auto.loops.stack import OpenLoop, Stack
+from adpsgd_node.source.frames import Running
 from adpsgd_node.source.loops import end_value
 from adpsgd_node.source.scope import Exit
 from adpsgd_node.source.syntax import incremented, last_name, reset, walk
@@ -72,6 +73,17 @@ class Count:
         return max(0, (last - self.value) // growth)
 
     @property
+    def growth_in_round(self) -> int | None:
+        """By how much the count plainly grows in each round of its loop; None if the source does not show that."""
+        if isinstance(self.limit, range):
+            return self.limit.step
+        inside = set(walk(loop.node for loop in self.stack.loops[self.stack.loops.index(self.loop) + 1 :]))
+        match [node for _, node in self._increments()]:
+            case [ast.AugAssign(_, ast.Add(), ast.Constant(1)) as only] if only not in inside:
+                return 1
+        return None
+
+    @property
     def is_raised_before_step(self) -> bool:
         """Whether the count includes the present step already."""
         return (line := self._line_of_increment()) is not None and line <= self.loop.running.line
@@ -87,15 +99,20 @@ class Count:
 
     def _line_of_increment(self) -> int | None:
         """Return the line of the loop in which the count grows; that of the running call if it has grown inside it."""
+        home = self.loop.running
+        for running, node in self._increments():
+            if running is home:
+                return node.lineno
+            return home.line if node.lineno <= running.line else None
+        return None
+
+    def _increments(self) -> Iterator[tuple[Running, ast.stmt]]:
+        """Yield the statements that raise a variable of this name, in its loop and in the running functions inside."""
         home, frames = self.loop.running, self.stack.frames
         for running in frames[frames.index(home) :]:
-            statements = running.loops[:1] if running is home else running.scope.node.body
-            for node in walk(statements):
+            for node in walk(running.loops[:1] if running is home else running.scope.node.body):
                 if (found := incremented(node)) and last_name(ast.unparse(found[0])) == last_name(self.variable):
-                    if running is home:
-                        return int(node.lineno)
-                    return home.line if node.lineno <= running.line else None
-        return None
+                    yield running, node
 
 
 def counts_in(stack: Stack, ranges: dict[ast.AST, range | None]) -> Iterator[Count]:

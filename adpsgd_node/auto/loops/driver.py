@@ -147,6 +147,8 @@ class PlainDriver(EpochDriver):
             self._check_beyond_target()
         elif self._is_at_end():
             self.finish(FinishReason.LAST_STEP)
+        elif this is not None and self._has_had_all_batches() and not self.cadence.ahead:
+            loop.made_last_step(this)
         elif loop.steps.scale < 1 and self._length:
             self._check_smaller_batch()
         self.cadence.begin_next_step()

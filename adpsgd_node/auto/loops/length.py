@@ -128,8 +128,8 @@ class LoopLength:
         ends = []
         for count in (count for count in counts_in(stack, self._ranges) if count.is_of_outermost_loop):
             growth = self._growth_in_pass(count, number)
-            if growth is None and isinstance(count.limit, range) and is_direct:
-                growth = count.limit.step
+            if growth is None and is_direct:
+                growth = count.growth_in_round
             if growth and (left := count.rounds_left(growth)) is not None:
                 ends.append(left)
         return min(ends, default=None)

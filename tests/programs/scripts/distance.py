@@ -14,10 +14,11 @@ def weights(file):
     saved = load_file(file) if file.endswith(".safetensors") else torch.load(file, weights_only=False)
     saved = saved.get("state_dict", saved.get("model", saved))
     tensors = saved.state_dict() if isinstance(saved, torch.nn.Module) else saved
+    first_names = {tensor.data_ptr(): name for name, tensor in reversed(tensors.items())}  # tied weights count once
     return {
         ".".join(part for part in name.split(".") if part not in WRAPPERS): tensor.double().flatten()
         for name, tensor in tensors.items()
-        if tensor.is_floating_point()
+        if tensor.is_floating_point() and first_names[tensor.data_ptr()] == name
     }
 
 

@@ -272,6 +272,14 @@ def test_a_loop_over_a_wrapped_loader_spends_no_round_on_the_rest_of_an_epoch(co
     assert counted.noted_after_finish == [110]
 
 
+@pytest.mark.parametrize(
+    "raised", ["for batch in loader: train()\n    n += 1", "n += 1\n    for batch in loader: train()"]
+)
+def test_a_while_loop_gives_its_target_in_its_first_epoch(counted: CountedScript, raised: str) -> None:
+    counted.run(f"n = 0\nwhile n < 3:\n    {raised}\n    note(script.header.script_target)", samples=10)
+    assert counted.noted == [30, 30, 30]
+
+
 def test_a_limit_that_is_tested_only_after_each_epoch_ends_with_that_epoch(counted: CountedScript) -> None:
     counted.run("n = 0\nwhile n < 25:\n    for batch in loader:\n        train()\n        n += 1", samples=20, others=0)
     assert (counted.steps, counted.target) == (40, 40)
