@@ -138,12 +138,13 @@ class Replica:
         """Move the schedule to the run's progress."""
         unearned = self._extra.unearned(run, len(self._case.speeds))
         self.controller.done = run.progress / run.target
-        reached = (run.progress - unearned) / run.target
-        self.lead = (self.done - reached) * self._case.script.steps
-        self.done = min(1.0, max(self.done, reached))
+        self.lead = (self.done - self.controller.done) * self._case.script.steps
+        self.done = min(1.0, max(self.done, (run.progress - unearned) / run.target))
 
     def _count_samples(self, weight: float) -> None:
         self._steps.add(samples := self.part * self._case.script.batch)
+        if self._case.fixed_steps and self._steps.divisor == 1:  # as in `Planner.begin_step`
+            self._steps.least = int(self.done * self.controller.target_samples)
         self._extra.of_step(samples, weight, self._progress.totals().weighted)
         self._announce()
 

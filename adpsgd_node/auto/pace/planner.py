@@ -66,9 +66,10 @@ class Planner:
         loop, division = self._loop, self._loop.division
         if not loop.stops_alone:  # with allreduce, all nodes must choose alike
             return division.wanted()
-        target = loop.run().target
-        steps_left = (target - position) / loop.steps.samples_at(1) if target else math.inf
-        mean = choose_part(division.wanted_mean(), division.whole, -self._pacer.behind(position), steps_left)
+        run, step = loop.run(), loop.steps.samples_at(1)
+        steps_left = (run.target - position) / step if run.target else math.inf
+        # Extra samples that the nodes still owe are left out. That guess is up to a step for each node too high.
+        mean = choose_part(division.wanted_mean(), division.whole, (position - run.progress) / step, steps_left)
         part, self._fraction = divmod(mean + self._fraction, 1)
         return int(part)
 
@@ -92,3 +93,4 @@ class Planner:
 
     def begin_iteration(self, plan: Plan, weight: float) -> None:
         ITERATIONS.begin(weight, remembers=self._pacer.remembers or bool(plan.weights))
+        self.accumulation.iteration_began()

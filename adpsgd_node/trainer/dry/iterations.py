@@ -60,6 +60,10 @@ class Iterations:
         """The steps of the run's single optimizers so far, dry ones included."""
         self.watch_losses: Callable[[bool], None] = lambda _: None
         """Makes torch's loss functions report their calls, or not; see `patches`."""
+        self.watch_first_calls: Callable[[Call], None] | None = None
+        """Gets the first call with gradients after each backward pass or step."""
+        self.on_begin: Callable[[bool], None] | None = None
+        """Is told of each iteration whether it is dry."""
         self.calls: Calls
         self._model: nn.Module
         self._generators: Generators
@@ -102,6 +106,7 @@ class Iterations:
         self._stand_ins.free()
         self._leaf_gradients.free()
         self.backward_weight = 1.0
+        self.watch_first_calls = self.on_begin = None
         self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
         self._has_real_backward = self._has_dry_backward = self._has_stepped = False
         self._sites, self._plain_backwards, self._norms = [], set(), {}
@@ -124,6 +129,8 @@ class Iterations:
         self.pause()
         self.weight, self.is_dry = weight, not weight
         self._remembers = remembers
+        if self.on_begin is not None:
+            self.on_begin(self.is_dry)
         if self.is_dry and self._generators.can_rewind:
             self._generators.rewind()
         elif self.is_dry or remembers:
@@ -160,6 +167,8 @@ class Iterations:
                 self.awaits_call = False
                 if self.listener is not None:
                     self.listener.before_first_call()
+                if self.watch_first_calls is not None:
+                    self.watch_first_calls(call)
             if len(self._sites) < MAX_KNOWN_BACKWARDS:
                 self._sites.append(site)
         calls, self.is_passing = self.calls, True
