@@ -44,6 +44,7 @@ from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
 from adpsgd_node.trainer.division import Division
+from adpsgd_node.trainer.dry.cost import DryCost
 from adpsgd_node.trainer.dry.held_weights import HeldWeights
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.hook import StepHooks
@@ -165,6 +166,7 @@ class Loop:
         self._summary_step = 0
         self.check = StepCheck(self.steps, self.run, self.nodes, self.driver, host.header)
         self.unshared_time = UnsharedTime(host.header)
+        self._dry_cost: DryCost | None = None
         self.has_all_iterations = False
         """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
@@ -216,6 +218,25 @@ class Loop:
     def make_all_iterations(self) -> None:
         """Note that the script's own counters and schedulers are right, as it makes the steps of other nodes, too."""
         self.has_all_iterations = self.check.has_all_iterations = self.rates.has_all_iterations = True
+        parameter = self.training.optimizers[0].param_groups[0]["params"][0]
+        self._dry_cost = DryCost(self.host.header, parameter.device, lambda: ITERATIONS.calls.computed_s)
+        ITERATIONS.on_begin = self._begin_iteration
+
+    @property
+    def _is_between_real_steps(self) -> bool:
+        """False while a node catches up with the run, and after its end. `UnsharedTime` has the dry steps there."""
+        return self.steps.made > 0 and not self.steps.detached
+
+    def _begin_iteration(self, is_dry: bool) -> None:
+        assert self._dry_cost is not None, "see `make_all_iterations`"
+        if is_dry and self._is_between_real_steps and not self.rank.index:
+            self._dry_cost.begin()
+        else:
+            self._dry_cost.end()
+
+    def _end_dry_time(self) -> None:
+        if self._dry_cost is not None and ITERATIONS.is_on:
+            self._dry_cost.end()
 
     # The data
 
@@ -345,6 +366,7 @@ class Loop:
 
         Raises `SystemExit` if the node leaves the run, unless the loop asks `should_stop`, and so ends by itself.
         """
+        self._end_dry_time()
         more = self._has_batch(drawing)
         if not drawing.this.taken:
             self.driver.before_first_batch(drawing.this)
@@ -515,6 +537,8 @@ class Loop:
             self._begin_dry_step()
             self._hold_weights()
             return True
+        if ITERATIONS.is_dry:  # the last micro-batch of a divided step
+            self._end_dry_time()
         if steps.detached:
             steps.begin(no_op=self._skips_step)
             if self.memory.is_watching:
@@ -572,7 +596,8 @@ class Loop:
             if self._skips_step:  # the step was to be computed, but has had no batch of its own
                 self._skips_step = False
                 self._buffers.forget()
-            self.unshared_time.no_op_step()
+            if not self._is_between_real_steps:
+                self.unshared_time.no_op_step()
             self.driver.after_step()
             return 0
         is_first = not self.steps.tried

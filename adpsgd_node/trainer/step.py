@@ -168,7 +168,8 @@ class Step:
             self.exit_handlers.step_ended()
             self.connection.link.check()
             loop.stepped()
-            self._ended_at = time.monotonic()
+            began, self._ended_at = self._ended_at, time.monotonic()
+            self.emulation.exclude(self._ended_at - began)  # a dry step is no part of the next step's computing
             return
         step, samples = header.step + 1, header.samples + taken
         extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 or header.unearned else 0

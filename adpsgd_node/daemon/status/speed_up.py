@@ -1,10 +1,11 @@
 """Estimate how many times as fast as the script alone a run advances on the clock, and warn if it gains little.
 
-    speed-up on the clock = weight * m * (1 - cost)
+    speed-up on the clock = weight * m * (1 - cost) * (1 - dry)
 
 weight is what a sample counts toward the run's end, and m the number of machines in units of the fastest one
-(`core/gain`). cost is the part of its speed that the script loses to its node (`node_cost.py`). Nodes do not tell
-each other their costs, so each takes its own for that of the fastest machine.
+(`core/gain`). cost is the part of its speed that the script loses to its node (`node_cost.py`), and dry is the
+part of its time that it spends in dry iterations (`trainer/dry/cost.py`). Nodes do not tell each other these figures,
+so each takes its own for those of the fastest machine.
 
 That holds only while the script's steps advance the run, and only if its loop gets shorter by the steps of other nodes.
 All its other time counts without a gain: steps that change nothing, the final averaging, and training outside the run.
@@ -19,7 +20,7 @@ from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.gain.choice import why_low
 from adpsgd_node.daemon.node import DaemonNode
-from adpsgd_node.daemon.status.node_cost import CostMeter
+from adpsgd_node.daemon.status.node_cost import SMOOTHED_S, CostMeter
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import duration
@@ -66,7 +67,9 @@ class SpeedUp:
         """Time that the script alone would have needed for the run's progress in `_training_s`."""
         self._no_op_s = 0.0
         """The part of the header's `no_op_s` that lies within `_training_s`."""
-        self._seen_no_op_s = 0.0
+        self._seen_no_op_s = self._seen_dry_s = 0.0
+        self._dry_part = 0.0
+        """The part of the latest training time that dry iterations have taken."""
         self._had_company = False
         self._slower, self._low = _Lasting(SLOWER_FOR_S), _Lasting(LOW_FOR_S)
         self._reported_slower = self._reported_low = self._reported_saturated = False
@@ -85,6 +88,10 @@ class SpeedUp:
         # A finished node may stay for long, and speeds that are measured without any step mean nothing.
         if self._node.phase is Phase.FINISHED and not math.isnan(whole_run := self.whole_run):
             return whole_run
+        return self._in_real_iterations * (1 - self._dry_part)
+
+    @property
+    def _in_real_iterations(self) -> float:
         model_buffer, divisor = self._node.training.model_buffer, self._node.session.gain_meter.controller.divisor
         optimizer = model_buffer.header.optimizer_time if model_buffer else 0.0  # divided steps need it more often
         in_steps = 1.0 if self._makes_all_steps else self._in_steps
@@ -121,6 +128,8 @@ class SpeedUp:
             return
         header = model_buffer.header
         no_op_s, self._seen_no_op_s = max(0.0, header.no_op_s - self._seen_no_op_s), header.no_op_s
+        # A longer time was that of a validation, which has been counted while it ran.
+        dry_s, self._seen_dry_s = min(span_s, max(0.0, header.dry_s - self._seen_dry_s)), header.dry_s
         if not step or node.run.state.adascale is not Mode.ON:
             return
         trains = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
@@ -131,8 +140,10 @@ class SpeedUp:
         elif trains:
             self._training_s += span_s
             # Work between steps, such as validation, is not shared: it takes each node as long as one machine.
-            speed_up = 1.0 if header.busy and step == self._step else self.present
-            self._alone_s += max(0.0, span_s - no_op_s) * speed_up
+            speed_up = 1.0 if header.busy and step == self._step else self._in_real_iterations
+            self._alone_s += max(0.0, span_s - no_op_s - dry_s) * speed_up
+            if span_s:  # the first seconds count equally, so that a short run gets its own mean
+                self._dry_part += (dry_s - self._dry_part * span_s) / min(self._training_s, SMOOTHED_S + span_s)
             self._no_op_s += no_op_s
             self._step = step
             self._watch(now, step)
@@ -218,6 +229,8 @@ class SpeedUp:
             return "This node does not average its model with the others; `adpsgd-node explain` says why"
         # Of the factors by which the speed-up falls short of the number of nodes, the smallest is the cause.
         kept, weight, speeds = 1 - cost.total, in_steps / gain.machines, gain.machines / gain.nodes
+        if 1 - self._dry_part < min(kept, weight, speeds):
+            return f"The iterations that other nodes train take {self._dry_part:.0%} of the script's time"
         if speeds < min(kept, weight):
             return f"The other machines add little, as they are much slower, and the node costs {cost.total:.0%}"
         if weight < kept and (model_buffer := self._node.training.model_buffer) is not None:

@@ -15,5 +15,5 @@ is computed: a script may gain less time, but never gets a false value.
 | the gradients               | `gradients`                              |
 | the weights, in catching up | `held_weights`                           |
 
-`trainer/pacer.py` decides which steps are dry.
+`trainer/pacer.py` decides which steps are dry, and `cost` measures their time.
 """

@@ -7,16 +7,14 @@ the device has reached them. A closure computes micro-batches, so its time is no
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import statistics
-import time
 from collections import deque
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
-from adpsgd_node.trainer.device.copy_engine import has_streams
+from adpsgd_node.trainer.device.marks import Mark, Marker
 
 TIMED_STEPS = 7
 """The optimizer's time is the median of so many steps."""
@@ -26,23 +24,14 @@ class _Mark(NamedTuple):
     """A moment at which the optimizer's work begins or ends."""
 
     begins: bool
-    host_s: float
-    event: Any
-    """None if the device has no queue, or cannot time its events."""
-
-    def seconds_until(self, later: _Mark) -> float:
-        if self.event is not None and later.event is not None:
-            with contextlib.suppress(RuntimeError, ValueError):  # not all devices can time their events
-                return float(self.event.elapsed_time(later.event)) / 1000
-        return later.host_s - self.host_s
+    at: Mark
 
 
 class OptimizerTime:
     """Times the steps of one script. None of its calls waits for the device."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
-        self._module = torch.get_device_module(device) if has_streams(device) else None
+        self._marker = Marker(device)
         self._marks: list[_Mark] = []
         """The end of the last step, and the marks of the step under way."""
         self._unread = deque[tuple[list[_Mark], float]]()
@@ -56,14 +45,7 @@ class OptimizerTime:
 
     def mark(self, *, begins: bool) -> None:
         """Note that the optimizer's work ends, as before a closure, or that it begins again."""
-        event = None
-        if self._module is not None:
-            try:
-                event = self._module.Event(enable_timing=True)
-                event.record(self._module.current_stream(self._device))
-            except (RuntimeError, TypeError):  # a full device, or one without timing: no reason to end the script
-                event = None
-        self._marks.append(_Mark(begins, time.monotonic(), event))
+        self._marks.append(_Mark(begins, self._marker.now()))
 
     def end_step(self, divisor: float) -> float | None:
         """Note the end of a step with 1/divisor of the micro-batches. Return the relative time, if a new one is due."""
@@ -72,7 +54,7 @@ class OptimizerTime:
         # A no-op step has only its end, and the first step lacks the beginning of its micro-batches.
         if len(marks) > 2 and not marks[0].begins and len(self._unread) < TIMED_STEPS:
             self._unread.append((marks, divisor))
-        while self._unread and all(mark.event is None or mark.event.query() for mark in self._unread[0][0]):
+        while self._unread and all(mark.at.is_reached for mark in self._unread[0][0]):
             self._read(*self._unread.popleft())
         if len(self._times) < TIMED_STEPS:
             return None
@@ -80,6 +62,6 @@ class OptimizerTime:
         return median
 
     def _read(self, marks: list[_Mark], divisor: float) -> None:
-        optimizer_s = sum(mark.seconds_until(later) for mark, later in itertools.pairwise(marks) if mark.begins)
-        if (computed_s := marks[0].seconds_until(marks[-1]) - optimizer_s) > 0:
+        optimizer_s = sum(mark.at.seconds_until(later.at) for mark, later in itertools.pairwise(marks) if mark.begins)
+        if (computed_s := marks[0].at.seconds_until(marks[-1].at) - optimizer_s) > 0:
             self._times.append(optimizer_s / computed_s / divisor)

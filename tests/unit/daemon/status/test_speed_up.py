@@ -28,7 +28,7 @@ class Training:
         self.header = SimpleNamespace(
             optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="", keeps_whole=0, accumulation=0
         )
-        self.header.no_op_s = self.header.outside_s = self.header.makes_all_steps = 0
+        self.header.no_op_s = self.header.dry_s = self.header.outside_s = self.header.makes_all_steps = 0
         self.header.own_step_size = SimpleNamespace(batch=32, rows=0)
         controller = SimpleNamespace(
             divisor=1.0,
@@ -92,6 +92,27 @@ def test_the_cost_is_known_at_once_and_follows_a_change() -> None:
 def test_the_speed_up_includes_the_cost_and_counts_samples_as_the_run_does() -> None:
     assert Training(TWO, Cost(0.1, 0.15)).speed_up.present == pytest.approx(1.8 * 0.75)
     assert Training(TWO, Cost(0.01), extra=0).speed_up.present == pytest.approx(1.98)
+
+
+def test_dry_iterations_lower_the_present_speed_up_and_that_of_the_whole_run() -> None:
+    training = Training(TWO, Cost())
+    for _ in range(100):
+        training.header.dry_s += 0.6
+        training.go_on(1)
+    assert training.speed_up.present == pytest.approx(1.8 * 0.4)
+    training.finish(0)
+    assert training.speed_up.whole_run == pytest.approx(1.8 * 0.4)
+    assert "other nodes train take 60% of the script's time" in training.speed_up._latest_cause
+
+
+def test_a_validation_that_ends_in_a_dry_iteration_counts_once() -> None:
+    training = Training(TWO, Cost())
+    training.go_on(49)
+    training.header.busy = "validation"
+    training.go_on(50, steps_per_s=0)
+    training.header.busy, training.header.dry_s = "", 51.0
+    training.go_on(1)
+    assert training.speed_up.whole_run == pytest.approx((49 * 1.8 + 50) / 100)
 
 
 def test_a_run_without_the_gain_has_no_speed_up() -> None:

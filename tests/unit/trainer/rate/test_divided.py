@@ -11,6 +11,7 @@ from adpsgd_node.core.loop.scheduler_calls import AHEAD_STEPS, SchedulerCalls
 from adpsgd_node.core.loop.steps import ExtraSamples, Steps
 from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.checkpoint.state import capture, restore
+from adpsgd_node.trainer.device import marks
 from adpsgd_node.trainer.hook import StepHooks
 from adpsgd_node.trainer.late_start import MakeUp
 from adpsgd_node.trainer.moments import load_moments
@@ -115,8 +116,8 @@ def test_clipping_is_read_after_the_closure(clips):
 @pytest.mark.parametrize("on_device", [False, True])
 def test_the_optimizers_time_has_neither_its_closure_nor_its_wait_for_queued_work(monkeypatch, on_device):
     host, device = SimpleNamespace(now_ms=0.0), FakeCuda()
-    monkeypatch.setattr(optimizer_time, "time", SimpleNamespace(monotonic=lambda: host.now_ms / 1000))
-    monkeypatch.setattr(optimizer_time, "has_streams", lambda _: on_device)
+    monkeypatch.setattr(marks, "time", SimpleNamespace(monotonic=lambda: host.now_ms / 1000))
+    monkeypatch.setattr(marks, "has_streams", lambda _: on_device)
     monkeypatch.setattr(torch, "get_device_module", lambda _: device.module)
 
     def compute(milliseconds=50):
