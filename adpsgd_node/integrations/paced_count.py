@@ -26,6 +26,10 @@ class PacedCount:
         self._limit = limit
         self._pacer = Pacer(loop)
 
+    def close(self) -> None:
+        """Free what dry steps would repeat, as the Trainer has ended."""
+        ITERATIONS.stop()
+
     # Counts and positions
 
     def position(self, count: int) -> int:
@@ -75,7 +79,8 @@ class PacedCount:
         else:
             # A whole step always counts, so extra samples must not leave the run behind its end.
             steps.least = 0 if is_divided or steps.least_weight < 1 else self.position(count + 1)
-        ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
+        if ITERATIONS.is_on:
+            ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
 
     @property
     def remembers(self) -> bool:
@@ -84,7 +89,8 @@ class PacedCount:
 
     def end_step(self, count: int, *, is_divided: bool) -> bool:
         """End a step before the script's callbacks see it. Return whether it counts, so that `count` is reached."""
-        ITERATIONS.pause()
+        if ITERATIONS.is_on:  # or else a callback has detached the node
+            ITERATIONS.pause()
         loop, steps, run = self._loop, self._loop.steps, self._loop.run()
         if steps.no_op or run.ended:
             return True

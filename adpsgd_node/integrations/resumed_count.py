@@ -68,8 +68,7 @@ class ResumedCount:
 
         def choose() -> int:
             level, own = paced.run_count(), max(count, self.stored)
-            # A real step ends at most one step beyond the count that the run shows.
-            is_near = -1 <= level - own <= (spread_of(loop.nodes()) if self._is_exact else 0)
+            is_near = 0 <= level - own <= (spread_of(loop.nodes()) if self._is_exact else 0)
             first = own if is_near else level
             # The Trainer ends after a step, with its last evaluation and checkpoint.
             if paced.is_over(first):

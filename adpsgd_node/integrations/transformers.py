@@ -1,17 +1,17 @@
 """Train with Hugging Face's Trainer as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-The callback joins the run, and makes the Trainer's data, schedule and end those of the run. Four helpers adapt what
-the Trainer would otherwise decide for one machine alone:
+The callback joins the run, and makes the Trainer's data, schedule and end those of the run. The Trainer's `global_step`
+takes every value, so it logs, evaluates and saves at the steps of one machine. The callback uses three classes:
 
-- `DividedTrainer`, in `transformers_division`, gives each step only this node's part of its micro-batches.
+- `PacedTrainer`, in `transformers_steps`, makes the steps of other nodes dry, and divides those of this node.
 - `TrainerMemory`, in `transformers_memory`, keeps the count of steps, the history and the best score through a restart.
 - `EarlyStop` turns early stopping into a vote: the run ends when most of its nodes want to stop.
-- `RunParts` logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
 """
 
 from __future__ import annotations
 
 import functools
+import math
 import sys
 from contextlib import ExitStack
 from typing import Any
@@ -21,26 +21,28 @@ from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, 
 
 from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
-from adpsgd_node.core.loop.steps import Meaning
+from adpsgd_node.core.loop.pace import LEAST_SPREAD
+from adpsgd_node.core.loop.steps import Meaning, RunSteps
 from adpsgd_node.integrations.common import (
     OwnBestWarning,
-    OwnSteps,
     ScriptLimit,
     epoch_samples,
-    follow_fraction,
     follow_loader,
     numbers,
+    stretch_schedule,
 )
 from adpsgd_node.integrations.own_folder import own_folder
-from adpsgd_node.integrations.transformers_division import DividedTrainer, divide_trainer
+from adpsgd_node.integrations.paced_count import PacedCount
+from adpsgd_node.integrations.transformers_division import follows_metric
 from adpsgd_node.integrations.transformers_memory import TrainerMemory
+from adpsgd_node.integrations.transformers_steps import PacedTrainer
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.model.save import is_model_of
 from adpsgd_node.trainer.node import Node, finish_for, loop_of, noticed_pause
 from adpsgd_node.trainer.rate.override import give_back_type, override
-from adpsgd_node.trainer.rate.schedule import fit_length, follow, has_own_factors, plain_scheduler
+from adpsgd_node.trainer.rate.schedule import catch_up, fit_length, follow, has_own_factors, plain_scheduler
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
 
@@ -48,18 +50,11 @@ __all__ = ["AdpsgdCallback"]
 
 _FIELD = "should_training_stop"
 
-_ASKED = {
-    "logging_steps": ("logging_strategy", "should_log"),
-    "eval_steps": ("eval_strategy", "should_evaluate"),
-    "save_steps": ("save_strategy", "should_save"),
-}
-"""For each option that may be a fraction: the option with its strategy, and the flag of `control` that it sets."""
+_INTERVALS = ("logging_steps", "eval_steps", "save_steps")
+"""The options that may be a fraction of the training."""
 
 _BARS = ("training_bar", "training_tracker")
 """The attributes in which callbacks of Transformers keep their progress bars: for a terminal, and for a notebook."""
-
-_ROUNDING = 1e-9
-"""Keeps a quotient such as 0.3 / 0.1, which is just below 3 in floating point, from being rounded down."""
 
 
 class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
@@ -78,16 +73,18 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         self._options = options
         self._evaluating = ExitStack()
         self._unpatch = ExitStack()
+        self._until_first_epoch = ExitStack()
         self._early_stop: EarlyStop | None = None
-        self._divided: DividedTrainer | None = None
+        self._steps: PacedTrainer | None = None
+        """None if another loop than a Trainer's calls the callback."""
         self._keeps_best = False
         """Whether the script has set `load_best_model_at_end`, and `on_epoch_end` has hidden that from the Trainer."""
         self._evaluated_at = -1
         """The Trainer's step at the last evaluation; -1 if it has made none."""
         self._callbacks: list[Any] = []
         """All callbacks of the Trainer."""
-        self._epochs = self._epochs_left = 0
-        """The epochs that the Trainer has derived from `max_steps`, and those left; see `_lift_epoch_limit`."""
+        self._epochs = 0
+        """The epochs that the Trainer has derived from `max_steps`; see `_lift_epoch_limit`."""
         _lift_epoch_limit()
 
     def __reduce__(self) -> Any:
@@ -99,7 +96,6 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         if self.node is not None:
             self.node.detach()
         self._unpatch.close()
-        self._stop_dividing()
         optimizer, loader = given["optimizer"], given["train_dataloader"]
         options = {
             "batch_size": args.train_batch_size * args.gradient_accumulation_steps,
@@ -112,20 +108,26 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         args.output_dir = own_folder(node, str(args.output_dir))
         follow_loader(node, loader, args.gradient_accumulation_steps)
         args.ignore_data_skip = True  # a Trainer that resumes would skip samples that no node has trained on
-        epoch = state.global_step // max(1, loop.steps.steps_at(loop.epoch_samples, 1.0))
-        loop.drive_by(TrainerDriver(loop, epoch))
+        driver = loop.drive_by(TrainerDriver(loop, 0))
         if self._epochs:
-            state.num_train_epochs, self._epochs_left = self._epochs, self._epochs - epoch
+            state.num_train_epochs = self._epochs
         setting = f"max_steps={args.max_steps}" if args.max_steps > 0 else f"num_train_epochs={args.num_train_epochs:g}"
         self._limit = ScriptLimit(
             loop, state.max_steps, setting, by_steps=args.max_steps > 0, most_samples=self._most_samples(state)
         )
+        self._args, self._most_steps, self._scheduler = args, state.max_steps, given.get("lr_scheduler")
+        self._paced = paced = PacedCount(loop, self._limit)
+        self._unpatch.callback(paced.close)
         begins_run_at_checkpoint = state.global_step > 0 and not loop.progress().samples
-        loop.driver.begin_at(loop.steps.samples_at(state.global_step))
+        driver.begin_at(loop.steps.samples_at(state.global_step))
+        # The run has not moved to the script's checkpoint. Other nodes soon make up for a small lead.
+        if (lead := state.global_step - paced.run_count()) > (LEAST_SPREAD if loop.nodes() > 1 else 0):
+            paced.head_start = lead
+        driver.epoch = loop.passes.epochs_at(paced.position(state.global_step) + 1) - 1 if loop.epoch_samples else 0
         # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
         self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
         trainer = next((one for one in callers() if isinstance(one, Trainer)), None)
-        self._memory = TrainerMemory(trainer, state, loop, self)
+        self._memory = TrainerMemory(trainer, state, loop, paced, self)
         self._unpatch.callback(self._memory.close)
         self._own_best = OwnBestWarning(
             loop,
@@ -135,21 +137,21 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         )
         loop.agreement.use.declare(is_used=_uses_model_after_epochs(args, self._callbacks))
         self._limit.warn_if_below_target()
-        self._step_samples = options["batch_size"] * args.world_size
-        self._most_steps = state.max_steps
-        """The user's own limit, which `state.max_steps` does not show during training."""
         self._early_stop = EarlyStop(control, state, node)
-        self._follow(args, given.get("lr_scheduler"))
-        progress = self._limit.progress()
-        self._first_samples = progress.samples
-        self._own_steps = OwnSteps(self._step_samples, node.step, progress)
-        self._parts = RunParts(args, state, self._over(state)) if progress.target_samples else None
-        self._divided = divide_trainer(trainer, loop, self.on_step_end)
+        self._first_samples = loop.progress().samples
+        self._steps = None if trainer is None else PacedTrainer(trainer, loader, loop, paced, self)
+        if self._steps is not None:
+            self._unpatch.callback(self._steps.close)
+            self._steps.begin_at(self._memory.first, known=self._memory.count.stored)
+        if self._memory.count.stored and getattr(args, "eval_on_start", False):
+            args.eval_on_start = False  # an earlier start has made that evaluation
+            self._until_first_epoch.callback(setattr, args, "eval_on_start", True)
+        self._follow(args, state)
         self._show_length(state)
-        control.should_training_stop = self._is_over()
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Give Trainer back its `load_best_model_at_end`, which was hidden at the end of the last epoch."""
+        self._until_first_epoch.close()
         if self._keeps_best:
             args.load_best_model_at_end, self._keeps_best = True, False
         self._early_stop_over()
@@ -157,23 +159,26 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         self._early_stop_over()
 
+    def before_callbacks(self, state: Any) -> None:
+        """Set the count, the length and the rates that the Trainer's callbacks see after a step."""
+        assert self._steps is not None, "it calls this"
+        if self._is_over(state) and not self._loop.is_leaving:
+            self._steps.set_count(self._memory.count.final_count(state.global_step))
+        self._memory.after_step()
+        self._show_length(state)
+        catch_up(self._scheduler)
+
     def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """End training if the run ends or this node leaves it; otherwise update the length that is shown."""
+        """End training if the run has ended, and leave out what this node has been through or has missed."""
         if self.node is None:
             return
-        self._memory.correct_count(is_over=self._is_over)
         self.node.leave_if_told()
-        state.epoch = self._loop.progress().epoch or state.epoch
+        if self._is_passing:
+            return
         self._limit.warn_if_below_target()
-        if self._parts is not None:
-            self._parts.update(args, state, control, self._over(state))
-        self._skip_if_replayed(control)
-        self._memory.withhold(args, control)
-        if self._is_over():
+        self._withhold(args, state, control)
+        if self._is_over(state):
             control.should_training_stop = True
-            self._set_length(state, state.global_step)
-        else:
-            self._show_length(state)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **given: Any) -> None:
         """Pass the logs to the node. In the summary at the end, report the speed of all nodes together."""
@@ -196,7 +201,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         if state.best_model_checkpoint is None or args.load_best_model_at_end or self._keeps_best:
             return
         # A plateau scheduler needs `metric_for_best_model` too, so it does not show that a best checkpoint is wanted.
-        if args.save_strategy == "best" or args.lr_scheduler_type not in ("reduce_lr_on_plateau", "greedy"):
+        if args.save_strategy == "best" or not follows_metric(self._scheduler):
             self._own_best.chose()
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
@@ -222,26 +227,22 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """End training if the run has ended, which may have happened since this node's last step."""
-        if self.node is None:
+        if self.node is None or self._is_passing:
             return
         if args.load_best_model_at_end:
             # Trainer would load this node's best model before the nodes agree; `finish` loads the run's best.
             args.load_best_model_at_end, self._keeps_best = False, True
         self._early_stop_over()
-        self._skip_if_replayed(control)
-        self._memory.correct_count(is_over=self._is_over)
-        self._memory.withhold(args, control)
-        self._epochs_left -= 1
-        if self._is_over():
+        self._withhold(args, state, control)
+        # The Trainer's own index may lack epochs, and its limit may be lifted.
+        is_last = self._steps is not None and self._steps.epoch + 1 >= state.num_train_epochs
+        if self._is_over(state) or (is_last and self._loop.steps.scale == 1):
             self._request_last_checkpoint(args, state, control)
-        elif self._epochs and self._epochs_left <= 0 and self._loop.steps.scale == 1:
-            control.should_training_stop = True
 
     def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Finish the node, and save the tokenizer or processor beside the model."""
         self._evaluating.close()
         self._unpatch.close()
-        self._stop_dividing()
         if self._keeps_best:
             args.load_best_model_at_end, self._keeps_best = True, False
         if self._early_stop is not None:
@@ -269,11 +270,6 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         del loader
         return join(options.pop("model", model), optimizers, **options)
 
-    def _stop_dividing(self) -> None:
-        if self._divided is not None:
-            self._divided.close()
-            self._divided = None
-
     def _most_samples(self, state: Any) -> int:
         """Return the samples in the Trainer's epochs; 0 if their number does not limit the training."""
         return 0 if self._epochs else int(state.num_train_epochs * self._loop.epoch_samples)
@@ -283,38 +279,50 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         if self._early_stop is not None:
             self._early_stop.evaluating = False
 
-    def _is_over(self) -> bool:
-        """Return whether the run has ended or has reached the Trainer's limit, or this node leaves the run."""
+    @property
+    def _is_passing(self) -> bool:
+        return self._steps is not None and self._steps.is_passing
+
+    def _count(self, state: Any) -> int:
+        """Return the count for which the Trainer stands. A loop without dry steps has only its own in `global_step`."""
+        if self._steps is not None and not self._steps.has_own_loop:
+            return int(state.global_step)
+        return self._paced.run_count()
+
+    def _is_over(self, state: Any) -> bool:
+        """Return whether the Trainer has made the last step of the run or of its own limit, or this node leaves."""
         assert self.node is not None, "it has joined"
-        return self.node.should_stop or self._limit.reached
+        has_left = self.node.should_stop and (self._loop.is_leaving or self._loop.steps.detached)
+        return has_left or self._paced.is_over(self._count(state))
 
-    def _skip_if_replayed(self, control: Any) -> None:
-        """End an epoch that the run has trained already, without a log, an evaluation or a checkpoint.
+    def _withhold(self, args: Any, state: Any, control: Any) -> None:
+        """Leave out the logs, evaluations and checkpoints of an earlier start, and those before the first real step.
 
-        After a restart or a late join, the Trainer goes through each such epoch with a no-op step, which changes
-        nothing. So all these epochs have the same model, which early stopping and plateau schedulers would take for a
-        lack of progress.
+        All steps before that one have the same model, which early stopping would take for a lack of progress.
         """
-        if self._loop.steps.no_op and self._loop.skipping:
-            control.should_epoch_stop = True
+        self._memory.withhold(args, control)
+        if not self._loop.steps.made and self._loop.steps.no_op and not self._is_over(state):
             control.should_log = control.should_evaluate = control.should_save = False
 
     def _request_last_checkpoint(self, args: Any, state: Any, control: Any) -> None:
         """End training, with the checkpoint and the evaluation that Trainer makes after the last of its steps."""
-        self._set_length(state, state.global_step)
-        last = type(control)()
+        last, length, state.max_steps = type(control)(), state.max_steps, state.global_step
         DefaultFlowCallback().on_step_end(args, state, last)
+        state.max_steps = length
+        is_evaluated = self._evaluated_at == state.global_step or self._memory.count.is_repeated(state.global_step)
         control.should_save |= last.should_save and self._memory.saved_at < state.global_step
-        control.should_evaluate |= last.should_evaluate and self._evaluated_at != state.global_step
+        control.should_evaluate |= last.should_evaluate and not is_evaluated
         control.should_training_stop = True
-        state.max_steps = self._most_steps
 
-    def _follow(self, args: Any, scheduler: Any) -> None:
-        """Make the learning-rate schedule count the run's steps, and rebuild it for the run's length."""
-        written_for = self._most_steps
+    def _follow(self, args: Any, state: Any) -> None:
+        """Make the learning-rate schedule follow the Trainer's count, and rebuild it for the run's length."""
+        written_for, scheduler = self._most_steps, self._scheduler
+
+        def where() -> RunSteps:
+            return self._paced.schedule(self._count(state))
+
         if has_own_factors(scheduler):
-            setting = "TrainingArguments(max_steps={})"
-            follow_fraction(scheduler, self._limit.progress, written_for, self._limit.run_steps(), setting)
+            stretch_schedule(scheduler, where, written_for, "TrainingArguments(max_steps={})")
             return
         made_by_trainer = _warm_up(scheduler) == args.get_warmup_steps(written_for)
         if made_by_trainer:  # then `warmup_steps` are steps of the reference batch, even in a training by epochs
@@ -323,30 +331,17 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         def fit(one: Any, steps: int) -> None:
             fit_length(one, steps, args.get_warmup_steps(steps) if made_by_trainer else None)
 
-        follow(scheduler, self._limit.run_steps, fit)
-
-    def _over(self, state: Any) -> float:
-        """Return the completed fraction of the training, which ends with the run or at the user's own limit."""
-        steps = state.global_step - self._memory.count.head_start
-        return float(max(self._limit.progress().fraction, steps / self._limit.own_steps(self._most_steps)))
+        follow(scheduler, where, fit)
 
     def _show_length(self, state: Any) -> None:
-        """Estimate the length that progress bars and logs show, in steps of this node.
-
-        Trainer also stops at that step, so the value stays ahead of the current step until the run ends.
-        """
-        assert self.node is not None, "it has joined"
-        left = self._own_steps.left(self.node.step, self._limit.progress())
-        if left is None:
+        """Make the Trainer's length that of the run, if that is another than on one machine."""
+        if (steps := self._paced.last_count()) in (0, state.max_steps):
             return
-        limit = self._limit.own_steps(self._most_steps) + self._memory.count.head_start
-        if self._memory.count.is_held:  # Trainer counts a no-op step, and may stop, before this callback takes it back
-            limit = max(limit, state.global_step + 2)
-        self._set_length(state, min(limit, state.global_step + max(left, 2)))
-
-    def _set_length(self, state: Any, steps: int) -> None:
-        """Set `state.max_steps`, and the total of the progress bars, which read that value only when they open."""
         state.max_steps = steps
+        for name in _INTERVALS:
+            if 0 < (fraction := getattr(self._args, name) or 0) < 1:
+                setattr(state, name, math.ceil(steps * fraction))
+        # The progress bars read the length only when they open.
         for bar in (getattr(callback, name, None) for callback in self._callbacks for name in _BARS):
             if bar is not None and hasattr(bar, "total"):
                 bar.total = steps
@@ -427,35 +422,3 @@ class EarlyStop:
     def close(self) -> None:
         """Restore the original `control`."""
         give_back_type(self._control)
-
-
-class RunParts:
-    """Logs, evaluates and saves after fractions of the run, for options such as `eval_steps=0.1`.
-
-    The Trainer itself would apply such a fraction to this node's steps, and not to those of the whole run.
-    """
-
-    def __init__(self, args: Any, state: Any, over: float) -> None:
-        """Take over the options that are fractions from the Trainer.
-
-        over: the fraction of the training that is complete.
-        """
-        self._parts: dict[str, float] = {}
-        for name, (strategy, _) in _ASKED.items():
-            part = getattr(args, name)
-            if part and part < 1 and getattr(args, strategy) == "steps":
-                self._parts[name] = part
-                setattr(state, name, state.max_steps + 1)  # the Trainer never gets there
-        self._reached = self._count(over)
-
-    def update(self, args: Any, state: Any, control: Any, over: float) -> None:
-        """Request the logging, evaluation and saving that are due once the fraction `over` is complete."""
-        reached = self._count(over)
-        for name, count in reached.items():
-            if count > self._reached[name] and (name != "eval_steps" or args.eval_delay <= state.global_step):
-                setattr(control, _ASKED[name][1], True)
-        self._reached = reached
-
-    def _count(self, over: float) -> dict[str, int]:
-        """Return for each option how many of its intervals lie within the completed fraction `over`."""
-        return {name: int(over / part + _ROUNDING) for name, part in self._parts.items()}

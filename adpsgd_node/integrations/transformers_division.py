@@ -6,6 +6,7 @@ The Trainer scales each loss as for a whole step, and the backward pass gets the
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import inspect
 import itertools
@@ -14,14 +15,15 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers.trainer import Trainer
 
-from adpsgd_node.integrations.divided import Accumulation, StepCheck, StepLimit
+from adpsgd_node.integrations.divided import Accumulation, StepCheck
 from adpsgd_node.source.gradient_hooks import change_of_gradient
 from adpsgd_node.system.library_names import first_lacking, lacks
-from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
+from adpsgd_node.trainer.rate.override import plain_type
+from adpsgd_node.trainer.rate.schedule import plain_scheduler
 from adpsgd_node.trainer.weighted_backward import backward_weight
 
 _NUMBER = "gradient_accumulation_steps"
@@ -52,141 +54,127 @@ class _EpochStart(int):
         return int, (int(self),)
 
 
-class DividedTrainer:
-    """Replaces some methods of one Trainer while it trains. Until a step is divided, they change nothing."""
+Fetch = Callable[[Iterator[Any], int], tuple[list[Any], Any]]
+"""Calls the Trainer's own `get_batch_samples` for so many micro-batches of an iterator."""
 
-    def __init__(self, trainer: Any, loop: Loop, after_uncounted: Callable[..., None]) -> None:
-        """Offer the Trainer's accumulation to the run.
 
-        after_uncounted: the only `on_step_end` that is called after a step which `global_step` does not count.
-        """
-        self._trainer, self._division, self._after_uncounted = trainer, loop.division, after_uncounted
-        self._plain, self._plain_handler = plain_type(trainer), plain_type(trainer.callback_handler)
+class TrainerDivision:
+    """Chooses the micro-batches of one Trainer's steps, and makes its loop step after them."""
+
+    def __init__(self, trainer: Any, loop: Loop) -> None:
+        """Offer the Trainer's accumulation to the run."""
+        self.weight = 1.0
+        """The weight of each micro-batch of the latest real step."""
+        self._trainer, self._division = trainer, loop.division
         self._whole: int = trainer.args.gradient_accumulation_steps
         self._check = StepCheck(loop)
-        self._limit = StepLimit(loop, trainer.state.global_step)
         self._fetched = 0
-        """The micro-batches that the epoch has had so far."""
+        """The micro-batches that the epoch has had so far, dry ones included."""
         self._epoch_batches: int | None = None
-        """The micro-batches that the epoch has at most; None if the Trainer's loop has not shown them."""
-        self._weight = 1.0
-        self._counted_loss: Any = None
-        """The Trainer's sum of losses after the last step that was counted; None before the first step."""
-        self._repeats = False
-        """Whether the last step was not counted, so that callbacks have seen the present `global_step` already."""
-        override(
-            trainer,
-            Patch.DIVIDING_TRAINER,
-            _run_epoch=self._run_epoch,
-            get_batch_samples=self._get_batch_samples,
-            training_step=self._training_step,
-            _maybe_log_save_evaluate=self._log_counted,
-        )
-        override(
-            trainer.callback_handler,
-            Patch.DIVIDING_TRAINER,
-            on_epoch_begin=self._on_epoch_begin,
-            on_step_begin=self._on_step_begin,
-            on_step_end=self._on_step_end,
-        )
+        """The micro-batches that the Trainer's loop allows in the epoch; None if that loop has not shown them."""
         self._division.offer(self._whole, any_part=True)
 
-    def close(self) -> None:
-        """Give the Trainer its own methods back."""
-        self._restore_number()
-        give_back_type(self._trainer)
-        give_back_type(self._trainer.callback_handler)
-
-    def _run_epoch(self, *given: Any, **named: Any) -> Any:
-        # The Trainer would end the epoch after as many steps as one machine makes in it.
-        if _STEPS in named and _BATCHES in named:
-            named[_STEPS] = self._epoch_batches = named[_BATCHES]
-        try:
-            return self._plain._run_epoch(self._trainer, *given, **named)
-        finally:
-            self._restore_number()
-
-    def _on_epoch_begin(self, args: Any, *given: Any, **named: Any) -> Any:
-        control = self._plain_handler.on_epoch_begin(self._trainer.callback_handler, args, *given, **named)
-        self._fetched = 0
-        if not hasattr(self._plain, "_run_epoch"):
+    def epoch_began(self) -> None:
+        self._fetched, args = 0, self._trainer.args
+        if not hasattr(plain_type(self._trainer), "_run_epoch"):
             args.gradient_accumulation_steps = _EpochStart(args.gradient_accumulation_steps)
-        return control
 
-    def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *given: Any) -> Any:
-        trainer, division, first = self._trainer, self._division, self._fetched
-        if isinstance(number := trainer.args.gradient_accumulation_steps, _EpochStart):
-            self._epoch_batches = number.batches
-            self._restore_number()
-        if self._epoch_batches is None:
-            return self._plain.get_batch_samples(trainer, batches, own_count, *given)
-        if first >= self._epoch_batches:
+    @contextlib.contextmanager
+    def running_epoch(self, arguments: dict[str, Any]) -> Iterator[None]:
+        """Change the arguments of `_run_epoch`, which would end after as many steps as one machine makes."""
+        if _STEPS in arguments and _BATCHES in arguments:
+            arguments[_STEPS] = arguments[_BATCHES] = self._epoch_batches = sys.maxsize
+        try:
+            yield
+        finally:
+            self.restore_number()
+
+    def real_step(self, fetch: Fetch, batches: Iterator[Any], own_count: int) -> tuple[list[Any], Any]:
+        """Return the micro-batches of a real step, and the tokens by which the model divides its loss."""
+        division = self._division
+        if (room := self._room()) is None:
+            return fetch(batches, own_count)
+        if not room:
             return [], None
-        whole = int(number)
+        whole = int(self._trainer.args.gradient_accumulation_steps)
         if division.whole not in (0, whole):
             division.decline(f"the script changes {_NUMBER} while it trains")
         part = self._check.next_part() or whole
-        fetched = list(itertools.islice(batches, count := min(part, self._epoch_batches - first)))
+        fetched = list(itertools.islice(batches, count := min(part, room)))
         entries = _entries(fetched)
-        samples, items = self._plain.get_batch_samples(trainer, iter(fetched), count, *given)
+        samples, items = fetch(iter(fetched), count)
         if division.whole and (added := _entries(samples) - entries):  # as Unsloth's second count of tokens for CSM
             division.decline(f"get_batch_samples adds {added.pop()} to the micro-batches, which may be a step's sum")
-            return self._get_batch_samples(itertools.chain(fetched, batches), own_count, *given)
-        self._fetched = first + len(samples) if samples else self._epoch_batches
-        self._weight = 1.0
-        if samples and (len(samples) < whole or first % whole):
-            trainer.args.gradient_accumulation_steps = Accumulation.of(whole, first=first, part=len(samples))
-        if samples and part < whole:
-            self._weight = whole / len(samples)
-            if items is not None:  # the tokens by which the model divides its loss
-                items = items * (self._weight if whole % len(samples) else whole // len(samples))
+            return self.real_step(fetch, itertools.chain(fetched, batches), own_count)
+        if samples:
+            self._step_after(len(samples))
+            self.weight = whole / len(samples) if part < whole else 1.0
+            if items is not None and part < whole:
+                items = items * (self.weight if whole % len(samples) else whole // len(samples))
         return samples, items
 
-    def _training_step(self, *given: Any, **named: Any) -> Any:
+    def dry_step(self, own_count: int) -> int:
+        """Return the micro-batches of a dry step: one among divided steps, and 0 if the epoch has no room for any."""
+        if (room := self._room()) is None:
+            return own_count
+        if count := min(room, own_count if self.weight == 1 else 1):
+            self._step_after(count)
+        return count
+
+    def micro_batch(self, training_step: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        """Train a real micro-batch, and return its part of the step's loss."""
         self._check.before_micro_batch()
-        if self._weight == 1:
-            return self._plain.training_step(self._trainer, *given, **named)
+        if self.weight == 1:
+            return training_step(*given, **named)
         self._trainer.current_gradient_accumulation_steps = self._whole
-        with backward_weight(self._weight, [self._trainer.optimizer]):
-            return self._weight * self._plain.training_step(self._trainer, *given, **named)
+        with backward_weight(self.weight, [self._trainer.optimizer]):
+            return self.weight * training_step(*given, **named)
 
-    def _on_step_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
-        if self._repeats:
-            return control
-        return self._plain_handler.on_step_begin(self._trainer.callback_handler, args, state, control, **named)
-
-    def _on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
-        self._restore_number()
+    def step_ended(self) -> None:
+        self.restore_number()
         if self._epoch_batches is None and self._division.whole:
             lacking = lacks("transformers", f"_run_epoch({_BATCHES}, {_STEPS})")
             self._division.decline(f"the Trainer's loop is its own, or {lacking}")
-        self._repeats = self._weight != 1 and not self._limit.allows(state.global_step)
-        if not self._repeats:
-            return self._plain_handler.on_step_end(self._trainer.callback_handler, args, state, control, **named)
-        state.global_step -= 1
-        self._after_uncounted(args, state, control)
-        return control
 
-    def _log_counted(self, loss_sum: Any, *given: Any, **named: Any) -> None:
-        """Remove an uncounted step from the sum of losses, which the logs divide by the steps that were counted."""
-        if self._repeats:
-            loss_sum.zero_() if self._counted_loss is None else loss_sum.copy_(self._counted_loss)
-        self._plain._maybe_log_save_evaluate(self._trainer, loss_sum, *given, **named)
-        self._counted_loss = loss_sum.clone()
-
-    def _restore_number(self) -> None:
+    def restore_number(self) -> None:
         args = self._trainer.args
         args.gradient_accumulation_steps = int(args.gradient_accumulation_steps)
 
+    def _room(self) -> int | None:
+        """Return the micro-batches that the Trainer's loop still allows in this epoch; None if that is not known."""
+        if isinstance(number := self._trainer.args.gradient_accumulation_steps, _EpochStart):
+            self._epoch_batches = number.batches
+            self.restore_number()
+        return None if self._epoch_batches is None else max(0, self._epoch_batches - self._fetched)
 
-def divide_trainer(trainer: Any, loop: Loop, after_uncounted: Callable[..., None]) -> DividedTrainer | None:
+    def _step_after(self, count: int) -> None:
+        """Make the Trainer's loop step after the next `count` micro-batches."""
+        args, first = self._trainer.args, self._fetched
+        whole = int(args.gradient_accumulation_steps)
+        if count < whole or first % whole:
+            args.gradient_accumulation_steps = Accumulation.of(whole, first=first, part=count)
+        self._fetched += count
+
+
+def divide_trainer(trainer: Any, loop: Loop) -> TrainerDivision | None:
     """Divide a Trainer's steps if it accumulates gradients and the run divides; else return None."""
-    if trainer is None or not loop.division.is_on or trainer.args.gradient_accumulation_steps < 2:
+    if not loop.division.is_on or trainer.args.gradient_accumulation_steps < 2:
         return None
     if obstacle := _obstacle(trainer, loop):
         loop.division.decline(obstacle)
         return None
-    return DividedTrainer(trainer, loop, after_uncounted)
+    return TrainerDivision(trainer, loop)
+
+
+def counts_own_calls(trainer: Any) -> bool:
+    """Return whether the Trainer calls its scheduler in each step, and the node cannot position that scheduler."""
+    scheduler = plain_scheduler(trainer.lr_scheduler)
+    return not isinstance(scheduler, LRScheduler | None) and not follows_metric(scheduler)
+
+
+def follows_metric(scheduler: Any) -> bool:
+    """Return whether the Trainer calls a scheduler after each evaluation, and not after each step."""
+    return isinstance(scheduler, ReduceLROnPlateau) or type(scheduler).__name__ == "GreedyLR"
 
 
 def _obstacle(trainer: Any, loop: Loop) -> str:
@@ -205,11 +193,13 @@ def _obstacle(trainer: Any, loop: Loop) -> str:
         return f"{kind.__name__} replaces the Trainer's method {replaced[0]}"
     if trainer.is_deepspeed_enabled:
         return "DeepSpeed counts the micro-batches itself"
+    if counts_own_calls(trainer):
+        return f"the scheduler {type(trainer.lr_scheduler).__name__} would count each part as a step"
     if getattr(trainer.args, "train_sampling_strategy", "") == "batch_rebalance":
         return "the Trainer's sampler balances the micro-batches of each step"
     if getattr(loop.passes.shape, "group", 1) > 1:
         return f"the sampler of {kind.__name__} repeats each batch, so the micro-batches of a step belong together"
-    for method in _methods_of_step(kind):
+    for method in methods_of_step(kind):
         if method.__module__ not in _UNDERSTOOD and _does_more_than_divide(method):
             return f"{method.__qualname__} uses {_NUMBER} for more than dividing by it"
     hooks = ("training_step", "compute_loss", "on_substep_end", "on_pre_optimizer_step")
@@ -224,14 +214,17 @@ def _version_of(module: object) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", getattr(module, "__version__", ""))))
 
 
-def _methods_of_step(kind: type[Any]) -> Iterator[Any]:
-    """Yield the methods of a Trainer's classes that `training_step` may call, directly or not."""
+def methods_of_step(kind: type[Any], ignored: tuple[str, ...] = ()) -> Iterator[Any]:
+    """Yield the methods of a Trainer's classes that `training_step` may call, directly or not.
+
+    ignored: names of methods that it does not call.
+    """
     names = ["training_step"]
     for name in names:
         for base in kind.__mro__:
             if inspect.isfunction(method := vars(base).get(name)):
                 yield (method := inspect.unwrap(method))
-                names += [called for called in method.__code__.co_names if called not in names]
+                names += [called for called in method.__code__.co_names if called not in (*names, *ignored)]
 
 
 def _does_more_than_divide(method: Any) -> bool:

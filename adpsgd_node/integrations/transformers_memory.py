@@ -5,13 +5,14 @@ from __future__ import annotations
 import copy
 import json
 import os
-from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
 from transformers.trainer_callback import EarlyStoppingCallback, PrinterCallback, ProgressCallback
 
-from adpsgd_node.integrations.step_count import StepCount, stored_data
+from adpsgd_node.integrations.paced_count import PacedCount
+from adpsgd_node.integrations.resumed_count import ResumedCount, stored_data
+from adpsgd_node.integrations.transformers_division import follows_metric
 from adpsgd_node.resume.snapshot import MAX_FILE_BYTES, Value
 from adpsgd_node.source.loop_data import Role
 from adpsgd_node.system.patches import Patch
@@ -28,16 +29,16 @@ _PATIENCE = ["transformers", "patience"]
 
 _OF_TOTALS = ("total_flos", "num_input_tokens_seen")
 _OF_BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
-_ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
-"""The steps from which a Trainer averages its loss. Early versions lack the second."""
 
 
 class TrainerMemory:
     """Restores the state of one Trainer, and keeps it from here on."""
 
-    def __init__(self, trainer: Any, state: Any, loop: Loop, own_callback: Any) -> None:
+    def __init__(self, trainer: Any, state: Any, loop: Loop, paced: PacedCount, own_callback: Any) -> None:
         """trainer: None if another loop calls the callback."""
-        self.count = StepCount(loop)
+        self.count = ResumedCount(loop, paced)
+        self.first = state.global_step
+        """The count at which the Trainer makes its first step."""
         self.saved_at = -1
         """The step of the Trainer's last checkpoint; -1 if it has none."""
         self.knows_best = False
@@ -45,40 +46,44 @@ class TrainerMemory:
         self._trainer = trainer
         self._state = state
         self._loop = loop
+        self._is_repeating = False
+        """Whether the count is below the stored one, so that the rest of the state is yet to be restored."""
         self._unmute = ExitStack()
         callbacks = [] if trainer is None else trainer.callback_handler.callbacks
         self._stoppers = [callback for callback in callbacks if isinstance(callback, EarlyStoppingCallback)]
         self._snapshot = loop.memory.follow_trainer(self._capture)
+        if trainer is None:
+            return
 
         saved_at = stored_data(self._snapshot, _SAVED_AT, -1)
         has_loaded_last_checkpoint = state.global_step > 0 and state.global_step >= saved_at
-        if trainer is None or has_loaded_last_checkpoint:
-            return
-        self.saved_at = saved_at
-        self.knows_best = self._snapshot is not None and bool(loop.decide(self._has_best))
-        self._set_count(self.count.resume(self._snapshot))
-        if self.count.is_repeating:
+        if not has_loaded_last_checkpoint:
+            self.saved_at = saved_at
+            self.knows_best = self._snapshot is not None and bool(loop.decide(self._has_best))
+            self.count.resume(self._snapshot)
+        self.first = self.count.first_count(state.global_step)
+        if self.first < self.count.stored:
+            self._is_repeating = True
             self._mute_trackers(own_callback)
-        else:
-            self._restore()
+        elif not has_loaded_last_checkpoint:
+            self._restore(self.first)
 
-    def correct_count(self, *, is_over: Callable[[], bool]) -> None:
-        """Correct the count after a step or an epoch. Once it has passed the stored one, restore the rest."""
-        was_repeating = self.count.is_repeating
-        self._set_count(self.count.correct(self._state.global_step, is_over=is_over))
-        if was_repeating and not self.count.is_repeating:
+    def after_step(self) -> None:
+        """Restore the rest of the state once the count has reached the stored one."""
+        if self._is_repeating and self._state.global_step >= self.count.stored:
+            self._is_repeating = False
             self.close()
-            self._restore()
+            self._restore(self._state.global_step)
 
     def withhold(self, args: Any, control: Any) -> None:
         """Keep the Trainer from doing again what an earlier start has done at the present count."""
-        if self.count.is_held:
-            control.should_log = control.should_evaluate = control.should_save = False
-        elif self.count.is_repeating:
-            # Evaluations go on, as a plateau scheduler has gone back with the model, unless they lead to a checkpoint.
-            control.should_save = False
-            if args.save_strategy == "best":
-                control.should_evaluate = False
+        if not self.count.is_repeated(self._state.global_step):
+            return
+        control.should_save = False
+        control.should_log &= self._is_repeating  # only on the console
+        # A plateau scheduler has gone back with the model, and needs the evaluations. They must lead to no checkpoint.
+        is_needed = self._is_repeating and follows_metric(self._trainer.lr_scheduler) and args.save_strategy != "best"
+        control.should_evaluate &= is_needed
 
     def saved(self) -> None:
         """Note a checkpoint, so that not even a kill lets a later start use its number."""
@@ -88,14 +93,6 @@ class TrainerMemory:
     def close(self) -> None:
         """Let the trackers have the Trainer's logs again."""
         self._unmute.close()
-
-    def _set_count(self, count: int) -> None:
-        if not (change := count - self._state.global_step):
-            return
-        self._state.global_step = count
-        for name in _ORIGINS:
-            if hasattr(self._trainer, name):
-                setattr(self._trainer, name, getattr(self._trainer, name) + change)
 
     def _mute_trackers(self, own_callback: Any) -> None:
         """Show the logs only on the console and to the node. A curve in TensorBoard would otherwise fold back."""
@@ -112,7 +109,7 @@ class TrainerMemory:
         checkpoint = best.get("best_model_checkpoint")
         return bool(best) and (checkpoint is None or os.path.isdir(checkpoint))
 
-    def _restore(self) -> None:
+    def _restore(self, count: int) -> None:
         state = self._state
         state.log_history = self._stored(_HISTORY, state.log_history)
         vars(state).update(self._stored(_TOTALS, {}))
@@ -120,7 +117,7 @@ class TrainerMemory:
         if not hasattr(self._trainer, "_initial_global_step"):
             # Transformers 4 divides its sum of losses by all steps for `train_loss`, not by those of this start.
             losses = [entry["loss"] for entry in state.log_history if isinstance(entry.get("loss"), float)]
-            self._trainer._total_loss_scalar = sum(losses) / max(1, len(losses)) * state.global_step
+            self._trainer._total_loss_scalar = sum(losses) / max(1, len(losses)) * count
         # Without the earlier best, forget that of repeated steps, too: it has no checkpoint.
         vars(state).update(self._stored(_BEST, {}) if self.knows_best else dict.fromkeys(self._fields(_OF_BEST)))
         if self.knows_best:
@@ -132,7 +129,7 @@ class TrainerMemory:
         return default if text is None else json.loads(text)
 
     def _capture(self) -> list[Value]:
-        if self.count.is_repeating and self._snapshot is not None:
+        if self._is_repeating and self._snapshot is not None:
             return self._snapshot.values
         history = self._state.log_history
         while len(history_text := _as_json(history)) > MAX_HISTORY_BYTES:
@@ -141,7 +138,7 @@ class TrainerMemory:
         # Without a metric to compare, a Trainer keeps no best model.
         of_best = Role.HISTORY if self._state.best_metric is None else Role.DECIDED
         return [
-            self.count.capture(self._state.global_step),
+            *self.count.capture(max(self._state.global_step, self.first)),
             Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
             Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
             Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),

@@ -83,12 +83,13 @@ class Patch(enum.Enum):
     DRY_SCALER = Scope.ALL, "`unscale_`, `step` and `update` of GradScaler", "keep the scale in a dry step"
     DRY_CLIPPING = Scope.ALL, "`clip_grad_norm_` and `clip_grad_value_`", "return the last real norm in a dry step"
     DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
-    DIVIDING_TRAINER = (
+    PACING_TRAINER = (
         Scope.ALL,
         "`_run_epoch`, `get_batch_samples`, `training_step`, `_maybe_log_save_evaluate`, `on_epoch_begin`, "
-        "`on_step_begin` and `on_step_end` of Transformers, and `run` of Lightning's optimization loop",
-        "divide the steps of a Trainer",
+        "`on_step_begin` and `on_step_end` of Transformers",
+        "make the steps of other nodes dry, and divide those of this node",
     )
+    DIVIDING_TRAINER = Scope.ALL, "`run` of Lightning's optimization loop", "divide the steps of a Trainer"
     SCHEDULER = (
         Scope.ALL,
         "`step` of a scheduler, and of an object that may be one",

@@ -35,11 +35,13 @@ class Net(nn.Module):
         super().__init__()
         self.layer = nn.Linear(1, 1)
         self.seen: list[int] = []
+        """The rows that have reached a backward pass."""
 
     def forward(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
+        loss = self.layer(x / 1000).square().mean()
         if self.training:
-            self.seen.extend(x[:, 0].int().tolist())
-        return {"loss": self.layer(x / 1000).square().mean()}
+            loss.register_hook(lambda _: self.seen.extend(x[:, 0].int().tolist()))
+        return {"loss": loss}
 
 
 class Stream(IterableDataset[dict[str, torch.Tensor]]):
@@ -73,8 +75,9 @@ def rates_on_one_machine(kind: str, warmup: int, steps: int, **specific: Any) ->
 def test_each_step_has_the_rate_of_one_machine(run, tmp_path, kind, specific, nodes) -> None:
     daemon = run(target_samples=600, place=DataParallelRank(0, nodes))
     arguments = {"lr_scheduler_type": kind, "lr_scheduler_kwargs": specific, "warmup_steps": 20}
-    trainer(tmp_path, rows(100), AdpsgdCallback(), **arguments).train()
-    assert daemon.rates == pytest.approx(rates_on_one_machine(kind, 20, 60, **specific)[::nodes])
+    trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), **arguments).train()
+    assert watch.rates == pytest.approx(rates_on_one_machine(kind, 20, 60, **specific))
+    assert len(daemon.rates) == 60 // nodes
 
 
 @pytest.mark.parametrize(
@@ -97,14 +100,14 @@ def test_a_trainer_that_resumes_skips_no_data_of_the_run(run, tmp_path) -> None:
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_scheduler_of_the_users_own_counts_the_runs_steps(run, tmp_path, nodes: int) -> None:
     daemon = run(target_samples=300, place=DataParallelRank(0, nodes))
-    training = trainer(tmp_path, rows(100), AdpsgdCallback())
+    training = trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch())
     optimizer = torch.optim.SGD(training.model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=30)
     training.optimizer, training.lr_scheduler = optimizer, scheduler
     training.train()
     assert len(daemon.rates) == 30 // nodes
-    assert daemon.rates.index(max(daemon.rates)) == pytest.approx(9 / nodes, abs=1)
-    assert daemon.rates[-1] < 0.002
+    assert (len(watch.rates), watch.rates.index(max(watch.rates))) == (30, 8)
+    assert watch.rates[-1] < 1e-6
 
 
 def test_a_function_written_for_another_length_is_stretched_and_a_lost_warm_up_named(run, tmp_path) -> None:
@@ -133,6 +136,10 @@ class Watch(TrainerCallback):  # type: ignore[misc]
         self.evaluated: list[int] = []
         self.saved: list[int] = []
         self.logged: list[int] = []
+        self.rates: list[float] = []
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, optimizer: Any, **given: Any) -> None:
+        self.rates.append(optimizer.param_groups[0]["lr"])
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         self.first_length = state.max_steps
@@ -158,13 +165,12 @@ def test_the_trainer_shows_the_runs_length_and_never_ends_before_it(run, tmp_pat
     training = trainer(tmp_path, rows(30), AdpsgdCallback(), watch, per_device_train_batch_size=20)
     result = training.train()
     assert daemon.samples == 990
-    assert min(watch.lengths) == 50
-    assert max(watch.lengths) <= 66 + 2
+    assert watch.lengths == {66}
     assert result.global_step == 66
 
 
-@pytest.mark.parametrize(("others_samples", "steps"), [(0, 66), (600, 26), (960, 2)])
-def test_the_progress_bar_ends_full_whatever_other_nodes_train(run, tmp_path, capsys, others_samples, steps) -> None:
+@pytest.mark.parametrize("others_samples", [0, 600, 960])
+def test_the_progress_bar_ends_full_whatever_other_nodes_train(run, tmp_path, capsys, others_samples) -> None:
     daemon = run(target_samples=990)
 
     class OthersTrain(TrainerCallback):  # type: ignore[misc]
@@ -176,49 +182,42 @@ def test_the_progress_bar_ends_full_whatever_other_nodes_train(run, tmp_path, ca
     callbacks = AdpsgdCallback(), OthersTrain()
     trainer(tmp_path, rows(30), *callbacks, per_device_train_batch_size=20, disable_tqdm=False).train()
     shown = re.findall(r"(\d+)/(\d+) \[", capsys.readouterr().err)
-    assert shown[0] == ("0", "50")
-    assert shown[-1][0] == shown[-1][1]
-    assert int(shown[-1][0]) >= steps
+    assert (shown[0], shown[-1]) == (("0", "66"), ("66", "66"))
 
 
-def test_no_pass_begins_after_the_run_has_ended_between_two_steps(run, tmp_path) -> None:
+def test_the_steps_after_the_runs_end_are_dry(run, tmp_path) -> None:
     daemon = run(target_samples=1000)
 
     class OthersReachTarget(TrainerCallback):  # type: ignore[misc]
-        passes = 0
-
-        def on_epoch_begin(self, *_: Any, **__: Any) -> None:
-            self.passes += 1
-
         def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-            if state.global_step == 10:  # the last of a pass; `AdpsgdCallback` has looked already
+            if state.global_step == 10:
                 daemon.samples_before = 900
                 daemon.update_run_samples()
 
-    others = OthersReachTarget()
-    assert trainer(tmp_path, rows(100), AdpsgdCallback(), others).train().global_step == 10
-    assert others.passes == 1
+    assert trainer(tmp_path, rows(100), AdpsgdCallback(), OthersReachTarget()).train().global_step == 100
+    assert len(daemon.rates) == 10
 
 
 @pytest.mark.parametrize(("nodes", "limit"), [(1, {"max_steps": 40}), (2, {"num_train_epochs": 4})])
 def test_a_limit_below_the_target_counts_the_runs_steps(run, tmp_path, nodes: int, limit: dict[str, int]) -> None:
     daemon = run(target_samples=100_000, place=DataParallelRank(0, nodes))
     with pytest.warns(RuntimeWarning, match=r"=40? ends the training after 40 steps .* target is 10000 steps"):
-        trainer(tmp_path, rows(100), AdpsgdCallback(), **limit).train()
-    assert daemon.rates == pytest.approx(rates_on_one_machine("linear", 0, 40)[::nodes])
+        trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), **limit).train()
+    assert watch.rates == pytest.approx(rates_on_one_machine("linear", 0, 40))
+    assert len(daemon.rates) == pytest.approx(40 / nodes, abs=1)
 
 
 def test_the_last_step_has_a_checkpoint_as_on_one_machine(run, tmp_path) -> None:
     run(target_samples=400, place=DataParallelRank(0, 2))
     trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), save_strategy="steps").train()
-    assert watch.saved == [20]
+    assert watch.saved == [40]
 
 
-def test_replayed_epochs_have_no_log_evaluation_or_checkpoint(run, tmp_path) -> None:
+def test_the_epochs_before_a_late_start_have_no_log_evaluation_or_checkpoint(run, tmp_path) -> None:
     run(target_samples=800, samples_before=600)
     each_epoch = dict.fromkeys(("eval_strategy", "save_strategy", "logging_strategy"), "epoch")
     trainer(tmp_path, rows(100), AdpsgdCallback(), watch := Watch(), eval_dataset=rows(10), **each_epoch).train()
-    assert watch.evaluated == watch.saved == watch.logged == [16, 26], "after a no-op step for each of six epochs"
+    assert watch.evaluated == watch.saved == watch.logged == [70, 80]
 
 
 def test_a_callback_that_has_joined_is_pickled_without_its_node(run, tmp_path) -> None:
@@ -239,24 +238,20 @@ def test_the_callback_trains_the_model_that_it_is_given(run, tmp_path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-def test_the_length_shown_is_this_nodes_and_a_part_is_one_of_the_run(run, tmp_path, nodes: int) -> None:
+def test_a_lower_target_is_the_length_of_which_an_interval_is_a_fraction(run, tmp_path, nodes: int) -> None:
     run(target_samples=400, place=DataParallelRank(0, nodes))
     watch = Watch()
     arguments = {"eval_strategy": "steps", "eval_steps": 0.25, "save_strategy": "steps", "save_steps": 0.5}
     arguments |= {"logging_steps": 0.2}
     result = trainer(tmp_path, rows(100), AdpsgdCallback(), watch, eval_dataset=rows(10), **arguments).train()
-    own = 40 // nodes
-    assert watch.first_length == result.global_step == watch.last_length == own
-    assert max(watch.lengths) <= own + 1
-    assert watch.evaluated == [math.ceil(part * own / 4) for part in (1, 2, 3, 4)]
-    assert watch.saved == [own // 2, own]
-    assert watch.logged == [math.ceil(part * own / 5) for part in (1, 2, 3, 4, 5)]
+    assert watch.first_length == result.global_step == watch.last_length == 40
+    assert (watch.evaluated, watch.saved, watch.logged) == ([10, 20, 30, 40], [20, 40], [8, 16, 24, 32, 40])
 
 
 @pytest.mark.parametrize(
     ("options", "limit", "evaluated"),
     [
-        ({"target_samples": 400, "samples_before": 150}, -1, [6, 16, 26]),  # one step is a no-op, for the first epoch
+        ({"target_samples": 400, "samples_before": 150}, -1, [20, 30, 40]),
         ({"target_samples": 100_000}, 20, [5, 10, 15, 20]),
     ],
     ids=["late joiner", "limit below the target"],
