@@ -164,7 +164,7 @@ def test_a_late_trainer_shows_its_callbacks_each_step_but_evaluates_only_its_own
 def test_a_restart_repeats_no_evaluation_and_no_checkpoint(run, tmp_path, kept) -> None:
     arguments = INTERVALS | {"eval_on_start": True, "data": ROWS[:200]}
     trainer_of(tmp_path / "alone", alone := Events(), **arguments).train()
-    starts = Events(stop_at=30), Events()
+    starts = Events(stop_at=31), Events()
     for events, before in zip(starts, (0, kept), strict=True):
         run(target_samples=600, samples_before=before, script_folder=str(tmp_path / "kept"))
         with contextlib.suppress(InterruptedError):
