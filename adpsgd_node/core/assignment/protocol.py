@@ -195,13 +195,20 @@ class AssignmentProtocol:
     @property
     def held(self) -> Ranges:
         """Positions that this node can draw."""
-        return self._holdings.held
+        return self._within_limit(self._holdings.held)
+
+    def _within_limit(self, positions: Ranges) -> Ranges:
+        """Leave out the positions of passes that were opened before the run's limit was known, or was lowered."""
+        limit = self._assigner.limit
+        if limit is None or self.assignment.opened <= limit:
+            return positions
+        return positions & Ranges.of([(0, limit)])
 
     @property
     def reserve(self) -> Ranges:
         """Positions that the trainer may use without waiting for a peer: this node's own, then the unassigned ones."""
         unopened = Ranges.of([(self.assignment.opened, self._assigner.limit or NO_LIMIT)])
-        return self._holdings.drawn | self._holdings.held | (unopened - self._holdings.trained)
+        return self._holdings.drawn | self.held | (unopened - self._holdings.trained)
 
     @property
     def all_trained(self) -> Ranges:
@@ -212,7 +219,7 @@ class AssignmentProtocol:
     def draw(self, samples: int, now: float) -> Ranges:
         """Return up to `samples` positions to train next, all of one pass. The result is empty if none are held."""
         idle = not self._holdings.under_way
-        drawn = self._holdings.draw(samples)
+        drawn = self._holdings.draw(min(samples, self.held.total))
         if idle and drawn:
             self._pace.begin(now)
         self._plan(now)

@@ -144,7 +144,7 @@ def test_a_node_that_leaves_gives_its_rest_to_the_assigner() -> None:
     assert effect.to == A
     for _ in range(2):  # it is heard again from others
         assigner.handle(Heard(effect.gossip), 1.0)
-        assert str(assigner.held) == "500-600"
+        assert str(assigner.gossip(1.0).reservations[0].held) == "500-600"
 
 
 @pytest.mark.parametrize(("before", "to"), [([], B), ([heard(Reservation(node=B, number=9, heir=A))], C)])
@@ -321,3 +321,12 @@ def test_a_node_believes_nobody_about_itself() -> None:
 
     assert str(founder.held) == "0-1000"
     assert founder.gossip(0.0).reservations[0].heir is None
+
+
+def test_no_position_beyond_a_late_limit_is_drawn() -> None:
+    protocol = node(A, Founded(), LimitChanged(400))
+    assert str(protocol.reserve) == str(protocol.draw(1000, 0.0)) == "0-400"
+    assert not protocol.held
+
+    protocol.handle(LimitChanged(None), 0.0)
+    assert str(protocol.held) == "400-1000"
