@@ -57,6 +57,8 @@ class BatchCadence:
         """The batches of all training passes."""
         self.gave_copy = False
         """Whether the latest batch was a copy."""
+        self.reads_on = False
+        """Whether the training pass has just ended under a script that has yet to train on its last batches."""
         self.step_was_skipped = step_was_skipped
         self._loop, self._planner = loop, planner
         self._position, self._accumulation = planner.position, planner.accumulation
@@ -150,6 +152,14 @@ class BatchCadence:
         if self._knows_lag:
             this.inner.held_ahead = self._lag or int(self._reads_ahead)
 
+    def go_on_with(self, this: ScriptPass) -> None:
+        """Make a new pass the training pass at once, if the script `reads_on`, as it does from an endless generator."""
+        self._loop.passes.train_on(this.inner)
+        self.current, self.reads_on = this, False
+        self._position.begin_pass()
+        self._position.in_pass = this.left_out
+        this.inner.held_ahead = self._lag or int(self._reads_ahead)
+
     def left_epoch(self) -> None:
         """Note that a restarted script has left a trained epoch at its first batch."""
         inner = self._loop.passes.current
@@ -234,6 +244,8 @@ class BatchCadence:
     def pass_ended(self) -> None:
         """Note that the script has asked for a batch beyond the last. A wrapper then yields those that it holds."""
         self._step_is_usual = False
+        holds_batches = self._entered is not None or bool(self._waiting)
+        self.reads_on = holds_batches and (self._reads_ahead or self._usual_fetches > 1)
         if self._entered is None and self._lag and self._waiting:
             self._enter(keeping=len(self._waiting) - 1)
         elif self._entered is None:
@@ -269,6 +281,7 @@ class BatchCadence:
 
     def before_first_call(self) -> None:
         """Enter the next batch if the script has fetched it before its last backward pass."""
+        self.reads_on = False
         if self._entered is None and self._unproven_is_stale() and self.current is not None:
             held = 0 if self.current.has_ended else self._lag
             if len(self._waiting) > held:
@@ -281,6 +294,7 @@ class BatchCadence:
     def before_backward(self) -> None:
         if ITERATIONS.awaits_call:  # the script calls no module
             self.before_first_call()
+        self.reads_on = False
         self._accumulation.before_backward()
 
     def after_backward(self, calls: tuple[Site, ...]) -> None:

@@ -54,6 +54,8 @@ class PacedBatches(Batches):
         this, cadence = self.script_pass(), self._cadence
         if this.has_ended or self._is_complete(this):
             self._end(drawing, this)
+        if this is not cadence.current and cadence.reads_on and self._copies.has_batch:
+            cadence.go_on_with(this)
         if this is not cadence.current:
             cadence.before_unproven_batch()
             batch, is_copy = self._next_batch(drawing, this, wants_copy=False)

@@ -354,11 +354,8 @@ class Passes:
         """
         candidates = self._candidates and [candidate for candidate in self._candidates if candidate.taken]
         if candidates and not self._has_new_batch:
-            self.finish()
-            this = self.current = candidates[-1]
-            self._candidates.remove(this)
-            this.trains, self.trained, self._has_new_batch = True, self.trained + 1, True
-            this.weights[0] = self._weight
+            self.train_on(this := candidates[-1])
+            self._has_new_batch = True
             if self._resumed and self.trained == 1:
                 # A resumed script may have read past these batches without training on them.
                 this.counted = max(this.counted, this.taken - self.read_ahead - this.form.prefetch)
@@ -369,6 +366,14 @@ class Passes:
         self._new_backwards, self._has_new_batch = self._new_backwards + self._has_new_batch, False
         if self._new_backwards > self._backwards:
             self._backwards = self._new_backwards
+
+    def train_on(self, this: Pass) -> None:
+        """Make a candidate the training pass."""
+        self.finish()
+        self.current = this
+        self._candidates.remove(this)
+        this.trains, self.trained = True, self.trained + 1
+        this.weights[0] = self._weight
 
     def step(self, *, no_op: bool) -> int | None:
         """Count the step that has ended, and return its samples; None if its batches are from no pass.

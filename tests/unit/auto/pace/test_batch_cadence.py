@@ -1,0 +1,61 @@
+"""However a script fetches its batches, a copy gets a dry iteration, and a loaded batch a real one."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from support.counted_script import CountedScript, counted_scripts
+
+counted = pytest.fixture(counted_scripts)
+
+HEAD = """
+import torch
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from support.assigning_daemon import reading_ahead
+
+def cycle():
+    while True:
+        yield from loader
+
+def forward(batch):
+    return script.model(batch.float()).sum()
+
+def backward(loss, batch):
+    loss.backward()
+    note((batch.item(), ITERATIONS.backward_weight))
+"""
+ACROSS_PASSES = {
+    "a fetch before each backward pass": """
+batches = cycle()
+following = next(batches)
+for step in range(100):
+    loss = forward(batch := following)
+    following = next(batches)
+    backward(loss, batch)
+    update()
+""",
+    "a wrapper around an endless generator": """
+batches = reading_ahead(cycle())
+for step in range(50):
+    for _ in range(2):
+        backward(forward(batch := next(batches)), batch)
+    update()
+""",
+    "whole steps from an endless generator": """
+batches = cycle()
+for step in range(40):
+    for batch in [next(batches) for _ in range(3)]:
+        backward(forward(batch), batch)
+    update()
+""",
+}
+
+
+@pytest.mark.parametrize("source", ACROSS_PASSES.values(), ids=ACROSS_PASSES)
+def test_a_script_may_read_ahead_into_its_next_pass(counted: CountedScript, source: str) -> None:
+    counted.run(HEAD + source, samples=17, others=1)
+    before_finish = counted.noted[: -len(counted.noted_after_finish) or None]
+    kinds = [(row == last_row, weight) for (last_row, _), (row, weight) in itertools.pairwise(before_finish)]
+    assert set(kinds) == {(True, 0), (False, 1)}, counted.noted
