@@ -1,4 +1,4 @@
-"""Check what the nodes have computed: the rows, weights and learning rates of their real backward passes and updates."""
+"""Check the rows, weights and learning rates of the real backward passes and updates of the nodes."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from oracle.differences import UNTOLD_S
-from oracle.exact.plan import BATCH
+from oracle.exact.plan import BATCH, COUNTED
 from oracle.exact.trial import Trial
 from oracle.exact.way import starts_of
 from oracle.restarts.training import SHARED_STEPS
 from oracle.trial import Notes
+
+from adpsgd_node.core.gain.instability import MAX_GAIN
 
 NODES = 2
 
@@ -42,7 +44,7 @@ def wrong_training(trial: Trial) -> Iterator[str]:
         for rank in range(trial.plan.ranks):
             for start, own in enumerate(starts_of(notes, rank)):
                 updates += _updates(own, name, rank, start)
-                yield from (f"backward: on {name}, {fault}" for fault in list(_wrong_backwards(own))[:1])
+                yield from (f"backward: on {name}, {fault}" for fault in list(_wrong_backwards(trial, own))[:1])
     expected = {update.key: update for update in _updates(trial.alone, "alone", 0, 0)}
     for check in (_wrong_gradients, _wrong_rates):
         faults = list(check(trial, updates, expected))
@@ -63,14 +65,19 @@ def _updates(notes: Notes, name: str, rank: int, start: int) -> Iterator[Update]
             yield Update(name, rank, start, iteration["key"], *values, batches)
 
 
-def _wrong_backwards(notes: Notes) -> Iterator[str]:
-    """Yield the real backward passes on a copy, or on other rows than those of the script's batch."""
+def _wrong_backwards(trial: Trial, notes: Notes) -> Iterator[str]:
+    """Yield the real backward passes on a copy, or on other rows than those of the script's batch.
+
+    Without a loader, a script that draws ahead trains on the batch that it has drawn in its last real iteration. Dry
+    iterations in between have had that batch, too, so it is a copy only if it has had a backward pass.
+    """
+    uses = "backward" if (trial.plan.supply, trial.plan.loop) == ("random", "while") else "iteration"
     serials, iteration = Counter[int](), {}
     for note in notes:
-        if note["kind"] == "iteration":
-            iteration = note
-            serials[note["serial"]] += 1
-        elif note["kind"] == "backward" and serials[iteration["serial"]] > 1:
+        iteration = note if note["kind"] == "iteration" else iteration
+        if note["kind"] == uses:
+            serials[iteration["serial"]] += 1
+        if note["kind"] == "backward" and serials[iteration["serial"]] > 1:
             yield f"iteration {iteration['key']} computes the gradient of a copy"
         elif note["kind"] == "backward" and set(note["rows"]) != set(iteration["rows"]):
             yield f"iteration {iteration['key']} computes the gradient of the rows {note['rows']}"
@@ -97,7 +104,7 @@ def _wrong_gradients(trial: Trial, updates: list[Update], expected: dict[int, Up
 
 def _wrong_rates(trial: Trial, updates: list[Update], expected: dict[int, Update]) -> Iterator[str]:
     """Yield the updates without the script's own rate. With the gain, a new node also warms its rate up."""
-    least, most = (0.01, NODES) if trial.plan.gain else (1, 1)
+    least, most = (0.01, MAX_GAIN) if trial.plan.gain else (1, 1)
     for update in (update for update in updates if update.key in expected):
         if not least - 1e-9 <= (factor := update.rate / expected[update.key].rate) <= most + 1e-9:
             yield f"rate: on {update.node}, the step after iteration {update.key} has {factor:.3f} times its rate"
@@ -112,15 +119,18 @@ def _wrong_rows(trial: Trial, updates: list[Update], expected: list[Update]) -> 
     visits = Counter(row for batch in batches for row in batch["rows"])
     due = plan.ranks * sum(len(batch["rows"]) for update in expected for batch in update.batches)
     trained, untold = visits.total(), _untold_rows(trial, updates)
-    surplus = SHARED_STEPS * plan.accumulation * BATCH * plan.ranks
-    if trained < due:
+    step = plan.accumulation * BATCH * plan.ranks
+    surplus = SHARED_STEPS * step
+    # A loop that counts its steps finishes before its last one, so that a save before that step has the run's model.
+    last_step = step * (plan.loop in (*COUNTED, "until a step"))
+    if trained < due - last_step:
         yield f"rows: the nodes have trained {trained}, plain Python {due}"
     elif trained > due * (NODES if plan.gain else 1) + untold + surplus:
         yield f"rows: the nodes have trained {trained}, plain Python only {due}"
     if plan.supply != "random":
         # What a killed node has not told is trained again, and counts toward the target in place of other rows.
         epochs = due // plan.size
-        if (lacking := sum(max(0, epochs - visits[row]) for row in range(plan.size))) > untold:
+        if (lacking := sum(max(0, epochs - visits[row]) for row in range(plan.size))) > untold + last_step:
             yield f"rows: {lacking} visits of {epochs} whole epochs are lacking"
 
 

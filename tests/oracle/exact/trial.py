@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -73,6 +74,9 @@ class Cluster:
         """iterations: those of the script under plain Python."""
         plan = self._plan
         await self._start("ab")
+        # Two scripts that join at the same moment both begin the run, and share no samples for its first seconds.
+        self._limit(first := "a" if plan.event == "late" or plan.event_at < 0.4 else "b", 1)
+        await self._until(lambda: self._is_held(first), "the first backward pass")
         if plan.event not in ("none", "slow"):
             self._limit("a", round((plan.event_at + plan.missed * (plan.event != "all stopped")) * iterations))
             if plan.event != "late":
@@ -153,7 +157,7 @@ class Cluster:
         """Return whether the script waits at its present limit. Raises `AssertionError` if it never will."""
         assert not self._has_ended(name), f"end: {name} has ended before the event"
         last = (self._folder / f"{name}.jsonl").read_text().rsplit("\n", 2)[-2]
-        return '"held"' in last and not last.endswith(f": {AT_START}}}")
+        return '"held"' in last and json.loads(last)["key"] >= int((self._folder / f"{name}.limit").readlink().name)
 
     def _has_joined(self, name: str) -> bool:
         notes = (self._folder / f"{name}.jsonl").read_text().rpartition('"start"')[2]

@@ -10,6 +10,8 @@ from oracle.exact.plan import BATCH, COUNTED
 from oracle.exact.trial import Trial
 from oracle.trial import Notes
 
+from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD
+
 EVENTS = ("iteration", "validation", "save", "look")
 AGREED = 1e-5
 """The largest difference between weights after the final averaging, which rounds."""
@@ -66,17 +68,24 @@ def _wrong_events(trial: Trial, expected: Notes, starts: list[Notes]) -> Iterato
 
 def _is_same(trial: Trial, seen: dict[str, Any], expected: dict[str, Any]) -> bool:
     """Compare two notes. The short batch of an epoch is trained by any node, so a pass may have it twice, or never."""
-    shortfall = -trial.plan.short_batch % BATCH
-    has_rows = abs(seen.get("trained", 0) - expected.get("trained", 0)) <= shortfall
-    return has_rows and seen | {"trained": 0} == expected | {"trained": 0}
+    plan = trial.plan
+    # Until a backward pass is overdue, a pass with gradients gets this node's next batches, which may end an epoch.
+    unproven = (USUAL_READ_AHEAD + 2 * plan.workers) * BATCH * (plan.looks == "with gradients")
+    allowed = {"trained": -plan.short_batch % BATCH, "different": unproven}
+    return all(
+        abs(seen[key] - value) <= allowed[key] if key in allowed else seen[key] == value
+        for key, value in expected.items()
+    )
 
 
 def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
     """Return the first place that a restart may repeat: the start of the epoch, or of the step, that was interrupted.
 
-    A node records an epoch when the next one begins.
+    A node records an epoch when the next one begins, but not if the epoch has a second pass with gradients.
     """
     plan = trial.plan
+    if plan.looks in ("with gradients", "first batch"):
+        return 0
     each = plan.accumulation if plan.loop in COUNTED else plan.length
     beginnings = (
         at for at, note in enumerate(expected[:reached]) if note["kind"] == "iteration" and not note["key"] % each
