@@ -83,6 +83,8 @@ class Rates:
         self._unmoved: dict[Any, int] = {}
         """The schedulers of such a script, each with its position when it was found."""
         self._at_pass_start: list[list[Any]] = []
+        self._stays_in_pass = False
+        """Whether the script was seen to keep its rates from step to step, while it has caught up with the run."""
         self.hand_set = HandSetRate()
         self._optimizers, self._named = training.optimizers, training.schedulers
         self._restored, self._steps, self._run, self._warn = restored, steps, run, check.warn
@@ -238,8 +240,10 @@ class Rates:
             # A script may create a plateau scheduler for a later stage.
             if steps.made and self._searches < MAX_SEARCHES and steps.passes.trained.bit_count() == 1:
                 self._search()
+        elif not steps.made:
+            self._stays_in_pass = self._rates() == self._at_pass_start
         # A rate that stays through an epoch may have been set by a metric, which a replay does not see again.
-        if not (steps.made or steps.no_op or self._unmoved) and self._rates() == self._at_pass_start:
+        if self._stays_in_pass and not (steps.made or steps.no_op or self._unmoved):
             self._at_pass()
         for plateau in self._plateaus:
             plateau.before_step(skipping=skipping, epoch=None)
