@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
+from adpsgd_node.auto.trainer_join import join_trainer
 from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.integrations.kept_weights import keeps_weights
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook
 from adpsgd_node.trainer.node import Node, loop_of

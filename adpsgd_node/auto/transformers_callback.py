@@ -6,8 +6,9 @@ from typing import Any
 
 from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
 
-from adpsgd_node.auto.trainer_join import join_trainer, keeps_weights
+from adpsgd_node.auto.trainer_join import join_trainer
 from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.integrations.kept_weights import keeps_weights
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer.node import Node
 

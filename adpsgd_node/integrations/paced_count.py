@@ -23,7 +23,7 @@ class PacedCount:
         self.head_start = 0
         """Steps by which the count is ahead of the run's, as after a checkpoint of another run, or a larger batch."""
         self._loop = loop
-        self._limit = limit
+        self.limit = limit
         self._pacer = Pacer(loop)
 
     def close(self) -> None:
@@ -43,7 +43,7 @@ class PacedCount:
 
     def last_count(self) -> int:
         """Return the count at the end of the training, which may change with the run's target; 0 if it has no end."""
-        end = self._limit.end()
+        end = self.limit.end()
         return end and self.head_start + self._loop.steps.steps_at(end - 1, 1.0) + 1
 
     def is_over(self, count: int) -> bool:
@@ -54,7 +54,7 @@ class PacedCount:
 
     def schedule(self, count: int) -> RunSteps:
         """Return the position and the length that a schedule has at a count, in the steps that the script means."""
-        run = self._limit.run_steps()
+        run = self.limit.run_steps()
         return RunSteps(self._loop.steps.steps_at(self.position(count)), run.length if run else 0)
 
     # Steps

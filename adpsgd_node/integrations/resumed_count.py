@@ -51,8 +51,9 @@ class ResumedCount:
         self._is_exact = bool(stored_data(snapshot, _HAS_LEFT, snapshot is None and loop.has_donor))
         match stored_data(snapshot, _COUNT):
             case [int(count), int(position)]:
-                self.stored = count
-                paced.head_start = max(0, count - loop.steps.steps_at(position, 1.0))
+                # The steps of the earlier start may have had another size.
+                steps = loop.steps.steps_at(position, 1.0)
+                self.stored, paced.head_start = max(count, steps), max(0, count - steps)
         if self.stored > (first := paced.run_count()) + 1 and not loop.rank.index:
             inform(
                 f"the Trainer had reached step {self.stored}, but the run's model is older. It goes on from step "

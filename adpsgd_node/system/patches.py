@@ -119,6 +119,18 @@ class Patch(enum.Enum):
         "`on_log` of the callback handler of Transformers, after a kill",
         "keep steps that are trained a second time out of the trackers",
     )
+    PACED_FIT = (
+        Scope.ALL,
+        "`on_advance_start`, `run`, `_should_accumulate`, `_should_check_val_fx` and `_get_monitor_value` of "
+        "Lightning's loops, and `__call__` of its redirection through DDP",
+        "let a Trainer make the steps of other nodes as dry ones",
+    )
+    REPLAYED_FIT = (
+        Scope.ALL,
+        "`on_train_batch_end`, `on_train_epoch_end` and `on_validation_end` of Lightning's checkpoints, and "
+        "`log_metrics` of its loggers, while a Trainer catches up",
+        "save and log no step that is over",
+    )
     EARLY_STOPPING = (
         Scope.ALL,
         "`should_training_stop` of Transformers, and `on_train_epoch_end` and `on_validation_end` of EarlyStopping",

@@ -21,6 +21,8 @@ class RunDaemon(FakeDaemon):
     samples_before: int = 0
     """Samples of the run before this node joined."""
     place: DataParallelRank = field(default_factory=lambda: DataParallelRank(0, 1))
+    takes_target: bool = False
+    """Whether the script's target becomes the run's."""
     rates: list[float] = field(default_factory=list)
     """The learning rate of each step that is not a no-op."""
     _optimizer: torch.optim.Optimizer | None = None
@@ -49,6 +51,8 @@ class RunDaemon(FakeDaemon):
         """Update the run's samples, as if the other nodes had stepped too."""
         assert self.model_buffer is not None
         header = self.model_buffer.header
+        if self.takes_target:
+            header.target_samples = header.script_target
         del self.rates[header.step :]
         header.global_samples = self.samples_before + self.place.count * header.samples
 

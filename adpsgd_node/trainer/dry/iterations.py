@@ -138,6 +138,13 @@ class Iterations:
         else:
             self._generators.can_rewind = False
 
+    def expect_backward(self, weight: float) -> None:
+        """Give the present real iteration a weight, and make its step real, whatever the step has had so far.
+
+        A framework may make the iteration's backward pass only in the optimizer's closure.
+        """
+        self.weight, self._has_dry_backward = weight, False
+
     def pause(self) -> None:
         """End the present iteration. What the script calls until the next one is computed."""
         self._generators.end()
@@ -257,6 +264,11 @@ class Iterations:
             self._plain_backwards.add(sites)
 
     # Steps
+
+    @property
+    def step_has_begun(self) -> bool:
+        """Whether a backward pass, real or dry, has followed the last step."""
+        return not self._has_stepped and (self._has_real_backward or self._has_dry_backward)
 
     @property
     def step_is_dry(self) -> bool:
