@@ -1,7 +1,7 @@
 """Keep a script's files and the data of its loop through a restart.
 
-While the script trains, a *snapshot* of its data follows each epoch, each change of its files and each checkpoint. A
-restarted script then goes through each `Phase`, and never back:
+While the script trains, a *snapshot* of its data follows each epoch, each validation, each change of its files and each
+checkpoint. A restarted script then goes through each `Phase`, and never back:
 
     REPEATING --(at the snapshot's point)--> SKIPPING --(at a step that trains)--> TRAINING
 
@@ -82,13 +82,23 @@ class Point(NamedTuple):
     """Where the script is in its loop; see `Snapshot`."""
 
     epoch: int
+    in_pass: int
     step: int
     progress: int
     counters: frozenset[str]
-    """The last names of the variables that follow the run."""
+    """The last names of the variables that count the script's steps."""
     has_resumed: bool
     """Whether the script has loaded a checkpoint of its own."""
     by_framework: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Destination:
+    """The point to which a script goes by leaving an epoch or some rounds; see `Snapshot`."""
+
+    epoch: int
+    in_pass: int
+    step: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +142,8 @@ class ScriptMemory:
         """The daemon's last request for a checkpoint that `remember` has seen."""
         self.has_score_of_other = False
         """Whether the script has taken the best score of another node, whose best model's file it shares."""
+        self.saves = 0
+        """How often the script has changed a file, other than by appending."""
         self._host = host
         self._thread = os.getpid(), threading.get_ident()
         self._began_s = time.monotonic()
@@ -145,6 +157,8 @@ class ScriptMemory:
         self._is_urgent = False
         """Whether `URGENT_BUDGET` holds for the next snapshot."""
         self._last_step = _LastStep.NONE
+        self._last_epoch = -1
+        """The epoch of the last call of `before_step`."""
         self._first_epoch: int | None = None
         """The epoch of the script's first step in this start."""
         self._is_outside = False
@@ -212,7 +226,9 @@ class ScriptMemory:
 
     def _on_change(self, change: Change) -> None:
         self.is_due = True
-        self._is_urgent |= change is not Change.APPEND
+        if change is not Change.APPEND:
+            self._is_urgent = True
+            self.saves += 1
 
     def remember(self, *, epoch: int | None = None, always: bool = False) -> None:
         """Store a snapshot, unless these take too much time. epoch: that of a pass which is about to begin."""
@@ -247,6 +263,7 @@ class ScriptMemory:
             by_epochs = variables is not None and variables.data.by_epochs and point.epoch >= 0
             new = self._last = Snapshot(
                 epoch=max(point.epoch, epoch or 0) if by_epochs else -1,
+                in_pass=point.in_pass if by_epochs and (epoch or 0) <= point.epoch else 0,
                 step=point.step,
                 progress=point.progress,
                 edits=self._host.edits,
@@ -258,6 +275,8 @@ class ScriptMemory:
                 self._better.drop_superseded(last.values, new.values)
             best_files.note_files(new, last, changed)
             best_files.note_logs(new, last, files.logs.copy())
+            if (new.epoch, new.values, new.stamps) == (last.epoch, last.values, last.stamps):
+                new.in_pass = last.in_pass  # the script then has its data for all steps in between
             self._hidden_scores.note(new, changed)
             files.has_scores = bool(new.best_files)
             files.routine |= other_scripts.routine_series(new)
@@ -273,6 +292,17 @@ class ScriptMemory:
         self._report_problems()
 
     # Catching up
+
+    def before_dry_step(self, *, skips: bool, has_validated: bool) -> None:
+        """Like `before_step`, but return at once if nothing has happened since the last step, as is usual."""
+        last_step = _LastStep.SKIPPED if skips else _LastStep.MADE
+        has_written = self._files is not None and self._files.has_recent
+        if not (has_validated or has_written or self._is_outside) and self._last_step is last_step:
+            point = self._host.point()
+            has_arrived = self._phase is Phase.REPEATING and self._has_reached(self._stored, point, trains=False)
+            if point.epoch == self._last_epoch and not has_arrived:
+                return
+        self.before_step(trains=False, skips=skips)
 
     def before_step(self, *, trains: bool, skips: bool) -> None:
         """Restore the files and the data if this step is at the snapshot's point, and else keep protecting them.
@@ -299,7 +329,7 @@ class ScriptMemory:
         if files is None:  # nothing is stored, so there is nothing to catch up with
             self._phase = Phase.TRAINING
         self._patience = self._variables.patience() if self._variables and skips else {}
-        self._is_outside = False
+        self._is_outside, self._last_epoch = False, point.epoch
         self._last_step = _LastStep.SKIPPED if skips else _LastStep.MADE
         if trains and self._phase is Phase.TRAINING:
             self.remember()
@@ -308,7 +338,9 @@ class ScriptMemory:
     def _keep_loaded_values(self, point: Point) -> None:
         """Let the script's own checkpoint take the place of an older snapshot, if the script begins before its epoch.
 
-        With `first = count // len(loader)`, the script replays epochs that the loaded history has already.
+        With `first = count // len(loader)` and a count of only one node's steps, as under `join` or in a checkpoint of
+        version 0.8.0, the script replays epochs that the loaded history has already.
+
         A variable of its setup, such as a weight that decays after each epoch, may be loaded, or else computed from
         `first`. So it gets the snapshot's value in the snapshot's epoch, and the replay takes it on from there.
         """
@@ -323,7 +355,7 @@ class ScriptMemory:
             values = {value.name: value for value in stored.values}
             values |= {value.name: value for value in self._variables.capture() if not value.is_blank}
             others = [value for value in values.values() if tuple(value.place) not in setup]
-            self._stored = replace(stored, epoch=saved_epochs, values=others)
+            self._stored = replace(stored, epoch=saved_epochs, in_pass=0, values=others)
             self._older_setup = replace(stored, values=[one for one in stored.values if tuple(one.place) in setup])
 
     def _restore_older_setup(self, snapshot: Snapshot, point: Point) -> None:
@@ -447,7 +479,7 @@ class ScriptMemory:
             return point.step >= snapshot.step
         if snapshot.step or point.epoch < 0 or snapshot.epoch < 0:
             return trains and (not snapshot.step or point.progress >= snapshot.progress)
-        return point.epoch >= snapshot.epoch
+        return (point.epoch, point.in_pass) >= (snapshot.epoch, snapshot.in_pass)
 
     def _has_replayed(self, point: Point) -> bool:
         """Return whether the script has begun at an earlier epoch, and so has changed its data since."""
@@ -476,27 +508,24 @@ class ScriptMemory:
         new = [path for path in files.new_folders if os.path.dirname(path) in parents and os.path.isdir(path)]
         return f"it may save its best model in the new folder {min(new)}" if new else ""
 
-    def leave_epoch(self) -> None:
-        """Note that the script leaves a trained epoch. The code before its next pass still runs, and may write."""
+    def leave(self, to: Destination) -> None:
+        """Note that the script leaves a trained epoch or some rounds. Its code in between still runs, and may write."""
         is_first = not self._has_left_epochs
         self._has_left_epochs = True
         self._patience = {}
-        if self._files is not None and self.is_catching_up:
-            if is_first:  # that code may read a file that the script has begun again before its loop
-                self._fill_new_folders()
-                self._files.put_back()
-            # Restored any later, such a snapshot would replace the newer data from the record of this epoch.
-            if self._phase is Phase.REPEATING and 0 <= self._stored.epoch <= (point := self._host.point()).epoch:
-                self._read_loop(point, again=False)
-                self._restore(self._files, point)
-                self._files.lacks_entry = None
-            self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
-
-    def counter_moved(self) -> None:
-        """Restore the data once a jump has passed the snapshot, as the script may validate before its next step."""
-        point = self._host.point()
-        if self._files is not None and self._phase is Phase.REPEATING and 0 < self._stored.step < point.step:
+        if self._files is None or not self.is_catching_up:
+            return
+        if is_first:  # that code may read a file that the script has begun again before its loop
+            self._fill_new_folders()
+            self._files.put_back()
+        stored = self._stored
+        passes_epoch = stored.epoch >= 0 and (stored.epoch, stored.in_pass) <= (to.epoch, to.in_pass)
+        # Restored any later, such a snapshot would replace the newer data from the record.
+        if self._phase is Phase.REPEATING and (stored.step <= to.step if stored.step else passes_epoch):
+            self._read_loop(point := self._host.point(), again=False)
             self._restore(self._files, point)
+            self._files.lacks_entry = None
+        self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def before_training_pass(self, epoch: int) -> None:
         """Put files and data back before the first batch that trains, as the script uses them before its step."""
@@ -505,7 +534,8 @@ class ScriptMemory:
             return
         files.put_back()
         can_restore = self._variables is not None and self._sees_variables()
-        if can_restore and self._phase is Phase.REPEATING and not self._stored.step and self._stored.epoch == epoch:
+        is_at_start = not (self._stored.step or self._stored.in_pass) and self._stored.epoch == epoch
+        if can_restore and self._phase is Phase.REPEATING and is_at_start:
             self._restore(files, self._host.point()._replace(epoch=epoch))
 
     def forbids_exit(self, file: str, line: int) -> bool:

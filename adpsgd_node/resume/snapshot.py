@@ -17,7 +17,8 @@ from adpsgd_node.system.file_sync import write_atomically
 SNAPSHOT_FILE = "variables.json"
 BEST_SNAPSHOT_FILE = "variables-at-best.json"
 """A synced copy of the snapshot that has followed the latest best model, for a `SNAPSHOT_FILE` that is lost."""
-FORMAT = 1
+FORMAT = 2
+"""Format 1 lacks `Snapshot.in_pass`."""
 MAX_DATA_BYTES = 4 << 20
 """Most data of a script that is kept for a restart, in about its stored size."""
 MAX_FILE_BYTES = 16 * MAX_DATA_BYTES
@@ -73,8 +74,10 @@ class Snapshot:
 
     epoch: int = -1
     """The epoch that the script was in; -1 if a restarted script does not go through its epochs."""
+    in_pass: int = 0
+    """The samples of that epoch in the script's steps so far, without the epoch's last step."""
     step: int = 0
-    """The steps that its counter showed; 0 if no counter follows the run."""
+    """The script's steps so far; 0 if its loop does not count them."""
     progress: int = 0
     edits: int = 0
     """See `Go.edits`."""
@@ -107,8 +110,8 @@ def read_snapshot(folder: Path, name: str = SNAPSHOT_FILE) -> Snapshot | None:
     try:
         with (folder / name).open("rb") as file:
             stored = json.loads(file.read(MAX_FILE_BYTES))
-        if (version := stored.pop("format")) != FORMAT:
-            raise ValueError(f"it has format {version}, and this version reads format {FORMAT}")
+        if (version := stored.pop("format")) not in (1, FORMAT):
+            raise ValueError(f"it has format {version}, and this version reads formats up to {FORMAT}")
         snapshot = Snapshot(**stored | {"values": [Value(**one) for one in stored["values"]]})
         texts = [*(one.place for one in snapshot.values), *snapshot.best_files.values()]
         is_sound = all(type(vars(snapshot)[name]) is type(usual) for name, usual in vars(Snapshot()).items())

@@ -10,8 +10,8 @@ import ast
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from adpsgd_node.source.syntax import Function, Loop, called_name, incremented, is_variable, tree_of, walk
-from adpsgd_node.source.updates import Updates, leaves, names_in, variable_of
+from adpsgd_node.source.syntax import Function, Loop, called_name, is_variable, tree_of, walk
+from adpsgd_node.source.updates import Updates, names_in, variable_of
 
 _VIEWS = frozenset({"data", "loc", "iloc", "at", "iat", "values", "flat", "T"})
 """Attributes through which a tensor, an array or a table itself is written."""
@@ -44,8 +44,6 @@ class LoopNames:
         stored = (node for scope in scopes for node in walk(scope.body) if isinstance(node, ast.Attribute))
         self.assigned = {node.attr for node in stored if isinstance(node.ctx, ast.Store)}
         """The attributes that the loop may assign, of whatever object."""
-        self.limited_counts = _limited_counts(scopes)
-        """The counts that end the loop or the script when they reach a limit."""
         updates = Updates([loop], file)
         deciding = set[str]().union(*updates.exits.values())
         self.time_limits = {update.name for update in updates.updates if update.reads_clock} & deciding
@@ -73,24 +71,6 @@ class LoopNames:
                         parameters = [argument.arg for argument in function.args.args if argument.arg != "self"]
                         pairs = [*zip(parameters, given, strict=False), *((word.arg, word.value) for word in named)]
                         yield from (value for name, value in pairs if name in self._written.get(function, ()))
-
-
-def _limited_counts(scopes: list[Loop | Function]) -> set[str]:
-    nodes = list(walk(statement for scope in scopes for statement in scope.body))
-    in_loops = set(walk([scopes[0], *(node for node in nodes if isinstance(node, Loop))]))
-    counts = [found[0] for node in nodes if (found := incremented(node))]
-    counts += [node.target for node in nodes if isinstance(node, ast.NamedExpr)]
-    tests = [node.test for node in in_loops if isinstance(node, ast.While)]
-    for branch in (node for node in nodes if isinstance(node, ast.If)):
-        last = branch.body[-1]
-        ends = (
-            branch in in_loops if isinstance(last, ast.Return) else isinstance(last, ast.Raise) or leaves(branch.body)
-        )
-        tests += [branch.test] * ends
-    sides = (side for test in walk(tests) if isinstance(test, ast.Compare) for side in (test.left, *test.comparators))
-    return {variable_of(getattr(side, "target", side))[0] for side in sides} & {
-        variable_of(count)[0] for count in counts
-    }
 
 
 def _written_by(node: ast.AST) -> Iterator[str]:

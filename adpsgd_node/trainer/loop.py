@@ -63,6 +63,7 @@ from adpsgd_node.trainer.script_place import ScriptPlace
 from adpsgd_node.trainer.seeds import Agree, seed_of
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
+from adpsgd_node.trainer.validations import Validations
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
@@ -169,6 +170,9 @@ class Loop:
         self._dry_cost: DryCost | None = None
         self.has_all_iterations = False
         """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
+        self.validations = Validations(getattr(ITERATIONS, "evaluations", 0))
+        self.defers_stop = False
+        """Whether a node that leaves lets the script end its round first, so that a restart can go on from there."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
         self.expects_reference = restored.expects_reference
         self._skips_step = self._catches_up = False
@@ -400,12 +404,15 @@ class Loop:
         """End a skipped pass without a step, as the script leaves its epoch. Raises `SystemExit` if the node leaves."""
         self.host.between_batches()
         self.passes.leave_epoch(this)
+        self.abandon_step()
+
+    def abandon_step(self) -> None:
+        """Forget the step under way, as the script leaves that round of its loop."""
         self._buffers.forget()
         self._skips_step = self._catches_up = False
         for optimizer in self.training.optimizers:  # the script has joined after a backward pass
             for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
                 parameter.grad = None
-        self.memory.leave_epoch()
 
     def took_last_batch(self) -> bool:
         """Return whether the training pass has no further batch; always False for a stream."""
@@ -524,6 +531,12 @@ class Loop:
             self._buffers.keep()
         self._skips_step, self._catches_up = True, catching_up
 
+    def release_samples(self) -> None:
+        """Let other nodes have this node's samples until its next real batch, as the script has far to catch up."""
+        if (assigned := self.host.source.assigned) is not None and (shape := self.passes.shape) is not None:
+            assigned.want(shape.size, 0, shape.group)
+            assigned.release()
+
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and length in steps of one machine; None if the run has no target."""
         if not (run := self.run()).target:
@@ -533,8 +546,9 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
+        has_validated = getattr(ITERATIONS, "evaluations", 0) != self.validations.calls and self._note_evaluations()
         if self.has_all_iterations and ITERATIONS.step_is_dry:
-            self._begin_dry_step()
+            self._begin_dry_step(has_validated=has_validated)
             self._hold_weights()
             return True
         if ITERATIONS.is_dry:  # the last micro-batch of a divided step
@@ -572,12 +586,23 @@ class Loop:
             self.rates.before_step(first_of_pass=first_of_pass)
         return steps.no_op
 
-    def _begin_dry_step(self) -> None:
+    def _note_evaluations(self) -> bool:
+        """Return whether the script has validated since its last step, and if so store its data."""
+        steps = self.steps
+        has_validated = self.validations.note(
+            getattr(ITERATIONS, "evaluations", 0), step=steps.tried + steps.dry, own_steps=steps.made
+        )
+        if has_validated and not self.driver.by_framework:
+            self.remember()
+        return has_validated
+
+    def _begin_dry_step(self, *, has_validated: bool) -> None:
         steps = self.steps
         steps.begin_dry()
-        self._catches_up = not steps.made
-        if self.memory.is_watching:
-            self.memory.before_step(trains=False, skips=self.skipping or self.run().ended)
+        # Until the node trains again, each further validation sees the model of the last one.
+        self._catches_up = not steps.made or steps.made == self.validations.own_steps
+        if self.memory.is_watching or self._catches_up:
+            self.memory.before_dry_step(skips=self.skipping or self.run().ended, has_validated=has_validated)
         if self.rates.has_plateau and not steps.detached:
             self.rates.before_own_step(first_of_pass=False, skipping=self.skipping)
 
@@ -788,7 +813,10 @@ class Loop:
             )
             resumed = not passes.earlier_epochs and (self.restored.by_script or passes.first_epoch > 0)
             epoch = passes.epoch if by_epochs else -1
-            return Point(epoch, step, self.run().progress, counters, resumed, self.driver.by_framework)
+            driver = self.driver
+            return Point(
+                epoch, driver.samples_in_pass(), step, self.run().progress, counters, resumed, driver.by_framework
+            )
 
         def agree(answer: bool) -> bool:
             key = passes.trained, -next(self._decisions)

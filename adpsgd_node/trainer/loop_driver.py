@@ -109,6 +109,10 @@ class LoopDriver(abc.ABC):
         """Return the script's steps if it ends by a counter, and the last name of that counter."""
         return 0, frozenset()
 
+    def samples_in_pass(self) -> int:
+        """Return `Snapshot.in_pass`, if the script makes all its iterations; else 0."""
+        return 0
+
     # The end
 
     @property

@@ -809,7 +809,7 @@ class Node:
         if threading.get_ident() == self._thread and self._attached and os.getpid() == self._pid:
             self._saver.loop_checked_stop()
             self._replica.count_published()
-            if self._view.leaving:
+            if self._view.leaving and not self._loop.defers_stop:
                 self.leave_if_told()
 
     def _count_samples(self, samples: int) -> None:

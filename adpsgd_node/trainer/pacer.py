@@ -9,6 +9,9 @@ from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 
+LONG_CATCH_UP = 1000
+"""Dry steps in a row that take so long that other nodes might wait for this node's samples."""
+
 
 class Pacer:
     """Paces one script that makes all its iterations. Positions are in samples, like the run's progress."""
@@ -47,7 +50,10 @@ class Pacer:
             # With allreduce, all nodes must choose alike.
             is_spread = loop.stops_alone and not 0 < end <= run.progress
             draw = self._dice.random() if is_spread else 1.0
-            return choose_turn(self.behind(position), loop.nodes(), draw, can_repeat=can_repeat)
+            behind = self.behind(position)
+            if behind > LONG_CATCH_UP and can_repeat:
+                loop.release_samples()
+            return choose_turn(behind, loop.nodes(), draw, can_repeat=can_repeat)
 
         turn = Turn(loop.on_all_ranks(choose))
         self.remembers = turn is not Turn.REAL or loop.nodes() > 1

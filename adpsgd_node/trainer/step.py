@@ -84,6 +84,7 @@ class Step:
         """Whether the algorithm, other ranks or an emulation have a say in when a step goes on."""
         self._extra_samples = ExtraSamples(self.loop.steps)
         self._header.unearned = 0
+        self.saver.defers_last = lambda: self.loop.defers_stop
         self._is_timed, self._timed_s = False, 0.0
         """Whether this step is timed for `Header.bookkeeping_s`, and its time so far."""
         self._ended_at = time.monotonic()
@@ -97,7 +98,7 @@ class Step:
         if (memory := self.loop.memory).is_due or self._header.save_state > memory.request:
             self.loop.remember()
         self.saver.before_step()
-        if self.view.leaving:
+        if self.view.leaving and not self.loop.defers_stop:
             self.leave_if_told()  # for a loop that does not check `should_stop`
         no_op = self.loop.begin_step()
         if self.frozen.pruning.expected:

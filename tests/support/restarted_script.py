@@ -1,4 +1,4 @@
-"""Stop a script with epochs, and start it again on the same node's folder, all in the test's own process."""
+"""Stop a script, and start it again on the same node's folder, all in the test's own process."""
 
 from __future__ import annotations
 
@@ -23,10 +23,16 @@ class Box:
     level = 0
 def progress(): return script.header.global_samples
 def score(): return abs(progress() - 20) / 10
+def join():
+    if not loader and not vars(library.hidden).setdefault("has_joined", False):
+        library.hidden.has_joined = True
+        script.node._loop.driver.begin([])  # without a loader, a script joins just before its first step
 def learn(seen):
     if progress() >= int(os.environ["STOP"]): raise KeyboardInterrupt
     before = progress()
-    train()
+    backward()
+    join()
+    update()
     if progress() > before: note((before, round(script.rates[-1], 9), repr(seen)))
 """
 """An epoch has 10 steps, and the model is best after the second one."""
@@ -47,6 +53,7 @@ class Machine:
         self.kept = folder / "kept"
         self._patch, self._folder, self._numbers = patch, folder, itertools.count()
         patch.setattr(skipped_epochs, "inform", self.said.append)
+        patch.setattr("adpsgd_node.auto.loops.rounds.inform", self.said.append)
         patch.setattr("adpsgd_node.trainer.loop.warn", self.warnings.append)
         patch.chdir(folder)
 
@@ -59,11 +66,12 @@ class Machine:
         self._patch.setenv("STOP", str(stop))
         self._patch.setenv("LEVEL", "0")
         self.said.clear()
+        samples = 10 * ("loader" in source)
         (folder := self._folder / f"start-{next(self._numbers)}").mkdir()
         with contextlib.contextmanager(counted_scripts)(self._patch, folder) as counted:
             counted.replays = replays
             with contextlib.suppress(KeyboardInterrupt):
-                counted.run(HEAD + source, samples=10, others=0, **{"script_folder": str(self.kept), **run})
+                counted.run(HEAD + source, samples=samples, others=0, **{"script_folder": str(self.kept), **run})
         return [note for note in counted.noted if type(note) is tuple], [at for at in counted.noted if type(at) is int]
 
     def restart(self, source: str, at: int = 40, **run) -> list[int]:

@@ -5,5 +5,5 @@ The script's counters need no help, as it makes all its iterations (`auto/pace`)
 
 The loops in the project's own code are rewritten (`rewriting`) to call `hooks`. So the node hears when the script
 leaves its loop, can turn its early stopping into a vote (`early_stopping`, `stop_vote`), and lets a restarted script
-leave the epochs that it has been through (`leaving`).
+leave the epochs (`leaving`) and the steps (`rounds`) that it has been through.
 """

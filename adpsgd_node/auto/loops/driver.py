@@ -14,8 +14,9 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from adpsgd_node.auto.loops.leaving import EpochLeaving
 from adpsgd_node.auto.loops.length import Counter, LoopLength
+from adpsgd_node.auto.loops.rounds import RoundLeaving
 from adpsgd_node.auto.loops.script_state import SCRIPT, TRAINING_LOOPS
-from adpsgd_node.auto.loops.stack import Reading, Stack
+from adpsgd_node.auto.loops.stack import Reading, Stack, place_of_reading
 from adpsgd_node.auto.loops.stop_vote import StopVote
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence
 from adpsgd_node.auto.pace.planner import Planner
@@ -76,6 +77,7 @@ class PlainDriver(EpochDriver):
         self._may_have_resumed = True
         self._vote = StopVote(loop, lambda: self._whole_training)
         self._leaving: EpochLeaving | None = None
+        self._rounds: RoundLeaving | None = None
         self._hook = register_optimizer_step_post_hook(self._after_hooks)
         self._after_step_hooks = not_compiled(self._step_ended)
         loop.passes.leave_ends_to(self._end_of_pass)
@@ -91,15 +93,18 @@ class PlainDriver(EpochDriver):
             self._leaving = EpochLeaving(
                 loop, lambda: self._position.steps, self._left_epoch, self._has_had_all_batches
             )
-        SCRIPT.driver, SCRIPT.epoch_loop = self, ""
+            self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
+        SCRIPT.driver, SCRIPT.recorded = self, {}
         has_resumed_here = restored.is_at_save and restored.by_script
         if not self._has_loader and not has_resumed_here and (loop.has_donor or loop.run().progress):
             loop.skip_step(catching_up=True)  # the gradient is not that of the run's model
+        if not self._has_loader and self._rounds is not None:
+            self._rounds.begin(None, reading, at_join=True)
 
     def release(self) -> None:
         self._hook.remove()
         ITERATIONS.stop()
-        SCRIPT.driver = None
+        SCRIPT.driver, SCRIPT.recorded = None, {}
 
     def describe_loop(self, place: str) -> str:
         if self._loops is None or not self._loops.place:
@@ -116,7 +121,11 @@ class PlainDriver(EpochDriver):
         names = frozenset([last_name(self._counter.variable)] if self._counter else [])
         return self._position.steps if self._counter or self.counts_steps else 0, names
 
-    def _in_trainer(self) -> bool:
+    def samples_in_pass(self) -> int:
+        return self.cadence.stepped_samples if isinstance(self.cadence, BatchCadence) else 0
+
+    def in_trainer(self) -> bool:
+        """Return whether this is the thread that trains."""
         return self._trainer == (os.getpid(), threading.get_ident())
 
     # The steps
@@ -137,6 +146,8 @@ class PlainDriver(EpochDriver):
         loop, position = self.loop, self._position
         position.steps += 1
         self.cadence.step_ended()
+        if self._rounds is not None:
+            self._rounds.step_ended()
         this = loop.passes.current
         if this is not None and this.exhausted and self._leaving is not None:  # a wrapper has read ahead
             self._leaving.pass_ended()
@@ -350,13 +361,13 @@ class PlainDriver(EpochDriver):
     def holds_back(self, file: str, line: int) -> bool:
         """Answer `hooks.holds`."""
         loop = self.loop
-        if loop.memory.is_watching and self._in_trainer() and loop.memory.forbids_exit(file, line):
+        if loop.memory.is_watching and self.in_trainer() and loop.memory.forbids_exit(file, line):
             return True
-        return self._in_trainer() and self._vote.holds(file, line, SCRIPT.exit_cause)
+        return self.in_trainer() and self._vote.holds(file, line, SCRIPT.exit_cause)
 
     def stops(self, file: str, line: int) -> bool:
         """Answer `hooks.stops`. A test within a step asks each time, so the usual answer takes no further call."""
-        return bool(self.loop.host.view.ended_by_votes) and self._in_trainer() and self._vote.stops(file, line)
+        return bool(self.loop.host.view.ended_by_votes) and self.in_trainer() and self._vote.stops(file, line)
 
     def left(self, key: str) -> None:
         """Finish when the script's training loop ends, so that the script evaluates and saves the run's model.
@@ -365,10 +376,10 @@ class PlainDriver(EpochDriver):
         leaves, finishing would end the script, which may have left its loop to save a checkpoint of its own.
         """
         loop = self.loop
-        if not self._in_trainer() or loop.is_leaving:
+        if not self.in_trainer() or loop.is_leaving:
             return
-        if self._leaving is not None and key == SCRIPT.epoch_loop:
-            self._leaving.loop_ended()
+        if (leaving := SCRIPT.recorded.get(key)) is not None:
+            leaving.loop_ended()
         run, is_last = loop.run(), key == self._whole_training
         is_done = run.ended or self.last_pass_has_ended or self.has_read_its_stream()
         if is_last and (is_done or not run.target or self.has_rounds_left() or run.target == self.inferred_target):
@@ -385,31 +396,24 @@ class PlainDriver(EpochDriver):
         if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:
             loop.memory.loop_ended(is_last=is_last)
 
-    # Leaving trained epochs
+    # Leaving trained epochs and steps
 
     def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:
         loop = self.loop
-        if self._leaving is not None and self._in_trainer():
-            self._leaving.first_batch(this, at_join=at_join)
+        if self._leaving is not None and self._rounds is not None and self.in_trainer():
+            reading = self._reading if at_join else place_of_reading()
+            if not self._rounds.is_over_steps(reading):
+                self._leaving.first_batch(this, at_join=at_join)
+            self._rounds.begin(this, reading, at_join=at_join)
         has_begun = self._position.steps or self._has_left_epochs
         if this.after_end and this.shape is not None and not (has_begun or loop.is_leaving):
             # In a finished run, no step reports the replay.
             loop.check.restart.replays(range(this.epoch, loop.run().progress // this.shape.size), 0)
 
     def pass_ended(self) -> None:
-        if self._leaving is not None and self._in_trainer():
+        if self._leaving is not None and self._rounds is not None and self.in_trainer():
             self._leaving.pass_ended()
-
-    def iteration_began(self) -> None:
-        if self._leaving is not None and self._in_trainer():
-            self._leaving.iteration_began()
-
-    def caught(self) -> tuple[type[BaseException], ...]:
-        return self._leaving.caught() if self._leaving is not None and self._in_trainer() else ()
-
-    def handle(self, error: BaseException | None) -> None:
-        assert self._leaving is not None, "see `caught`"
-        self._leaving.handle(error)
+            self._rounds.pass_ended()
 
     def _has_had_all_batches(self) -> bool:
         this = self.cadence.current if isinstance(self.cadence, BatchCadence) else None
@@ -420,3 +424,7 @@ class PlainDriver(EpochDriver):
         assert isinstance(self.cadence, BatchCadence), "only a loader has epochs"
         self._position.steps, self._has_left_epochs = steps, True
         self.cadence.left_epoch()
+
+    def _left_rounds(self) -> None:
+        """Note that the script's position is that of a recorded round, whatever its counter has begun with."""
+        self._has_left_epochs, self._may_have_resumed = True, False

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from adpsgd_node.auto.loops.script_state import SCRIPT
+from adpsgd_node.auto.loops.script_state import SCRIPT, Leaving
 from adpsgd_node.auto.loops.script_state import TRAINING_LOOPS as TRAINING_LOOPS
 
 is_loader: Callable[[object], bool] = lambda _: False  # noqa: E731 - replaced once torch is imported
@@ -42,29 +42,42 @@ def left(key: str) -> None:
 
 
 def begins(key: str) -> None:
-    """Note that the outermost loop of a function is about to begin."""
-    if not is_compiling():
-        SCRIPT.rounds[key] = 0
+    """Note that a loop is about to begin."""
+    if is_compiling():
+        return
+    SCRIPT.rounds[key] = 0
+    if (leaving := _leaving_of(key)) is not None:  # the end of its last run has not shown
+        leaving.loop_ended()
 
 
 def iterates(key: str) -> None:
-    """Note that the outermost loop of a function begins an iteration."""
+    """Note that the outermost loop of a function begins a round. May raise `RoundLeft`."""
     if is_compiling():
         return
     SCRIPT.rounds[key] = SCRIPT.rounds.get(key, 0) + 1
-    if key == SCRIPT.epoch_loop and SCRIPT.driver is not None:
-        SCRIPT.driver.iteration_began()
+    if key in SCRIPT.recorded and (leaving := _leaving_of(key)) is not None:
+        leaving.round_began()
+
+
+def repeats(key: str) -> None:
+    """Like `iterates`, for a nested loop."""
+    if not is_compiling() and key in SCRIPT.recorded and (leaving := _leaving_of(key)) is not None:
+        leaving.round_began()
 
 
 def caught(key: str) -> tuple[type[BaseException], ...]:
-    """Return the exceptions after which a loop calls `handle`, and goes on with its next iteration."""
-    return () if is_compiling() or key != SCRIPT.epoch_loop or SCRIPT.driver is None else SCRIPT.driver.caught()
+    """Return the exceptions after which a loop calls `handle`, and goes on with its next round."""
+    return () if is_compiling() or (leaving := _leaving_of(key)) is None else leaving.caught()
 
 
-def handle() -> None:
-    """Give the script the data of the epoch that it has just left."""
-    assert SCRIPT.driver is not None, "see `caught`"
-    SCRIPT.driver.handle(sys.exception())
+def handle(key: str) -> None:
+    """Give the script the data of the round that it has just left."""
+    SCRIPT.recorded[key].handle(sys.exception())
+
+
+def _leaving_of(key: str) -> Leaving | None:
+    is_recorded = key in SCRIPT.recorded and SCRIPT.driver is not None and SCRIPT.driver.in_trainer()
+    return SCRIPT.recorded[key] if is_recorded else None
 
 
 def cycle(function: Any) -> Any:

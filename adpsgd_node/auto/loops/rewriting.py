@@ -2,14 +2,13 @@
 
     for epoch in epochs:      __loops__.begins(KEY)
         BODY                  for epoch in epochs:
-                                  __loops__.iterates(KEY)
-                                  try: BODY
-                                  except __loops__.caught(KEY): __loops__.handle()
+                                  try: __loops__.iterates(KEY); BODY
+                                  except __loops__.caught(KEY): __loops__.handle(KEY)
                               __loops__.left(KEY)
 
 That is done to the outermost loop of each function, and a call of `left` also precedes each `return` in it. A nested
-loop makes that call only if it has the whole training, as inside a loop over folds. `early_stopping` rewrites the tests
-that end a loop.
+loop makes that call only if it has the whole training, as inside a loop over folds, and calls `repeats` in place of
+`iterates`. `early_stopping` rewrites the tests that end a loop.
 
 New code gets the line numbers of the code that it belongs to. Rewritten code is neither read from nor written to a
 `.pyc` file. `auto/original_code.py` hides the rewriting from libraries that read bytecode.
@@ -34,7 +33,7 @@ from typing import Any
 
 from adpsgd_node.auto import batches
 from adpsgd_node.auto.loops import early_stopping, hooks
-from adpsgd_node.auto.loops.script_state import LEAVABLE
+from adpsgd_node.auto.loops.script_state import LEAVABLE, NESTED
 from adpsgd_node.config import auto_options
 from adpsgd_node.source.syntax import (
     MAX_SOURCE_BYTES,
@@ -154,7 +153,7 @@ class _Rewriter(ast.NodeTransformer):
         """The other such loops."""
 
     def rewrite_exits(self, tree: ast.Module) -> None:
-        """Rewrite early stopping and the leaving of epochs. This moves statements that other rewriting looks for."""
+        """Rewrite early stopping and the leaving of rounds. This moves statements that other rewriting looks for."""
         for node in self._exits:
             early_stopping.rewrite(node, self._path, self._call)
         for block in _blocks(tree) if self._nested else ():
@@ -163,10 +162,16 @@ class _Rewriter(ast.NodeTransformer):
                 has_training = ast.Compare(own_key, [ast.In()], [self._call("TRAINING_LOOPS").func])
                 block.insert(block.index(loop) + 1, located(ast.If(has_training, [self._left(loop)], []), loop))
         for loop in self._outermost:
-            LEAVABLE.add(key := key_of(self._path, loop))
-            begins = ast.Expr(self._call("iterates", ast.Constant(key)))
-            handler = ast.ExceptHandler(self._call("caught", ast.Constant(key)), None, [ast.Expr(self._call("handle"))])
-            loop.body = [located(begins, loop), located(ast.Try(loop.body, [handler], [], []), loop)]
+            self._make_leavable(loop, "iterates", LEAVABLE)
+        for loop in self._nested:
+            self._make_leavable(loop, "repeats", NESTED)
+
+    def _make_leavable(self, loop: Any, hook: str, keys: set[str]) -> None:
+        keys.add(key := key_of(self._path, loop))
+        top = located(ast.Expr(self._call(hook, ast.Constant(key))), loop)
+        handles = ast.Expr(self._call("handle", ast.Constant(key)))
+        handler = ast.ExceptHandler(self._call("caught", ast.Constant(key)), None, [handles])
+        loop.body = [located(ast.Try([top, *loop.body], [handler], [], []), loop)]
 
     def visit_Module(self, node: ast.Module) -> ast.AST:
         self._around = [node]
@@ -196,12 +201,12 @@ class _Rewriter(ast.NodeTransformer):
         self._around.pop()
         if not may_train:
             return [node]
+        begins = located(ast.Expr(self._call("begins", ast.Constant(key_of(self._path, node)))), node)
         if len(self._around) > 1:
             self._nested.add(node)
-            return [node]
+            return [begins, node]
         self._outermost.append(node)
-        begins = ast.Expr(self._call("begins", ast.Constant(key_of(self._path, node))))
-        return [located(begins, node), node, self._left(node)]
+        return [begins, node, self._left(node)]
 
     def visit_Return(self, node: ast.Return) -> list[ast.AST]:
         self.generic_visit(node)

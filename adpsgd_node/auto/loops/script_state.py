@@ -6,8 +6,20 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 
-class EpochLeft(BaseException):
-    """Takes a script from the first batch of a trained epoch to the next iteration of its loop; see `leaving`."""
+class RoundLeft(BaseException):
+    """Takes a script from a trained round of its loop, such as an epoch, to the next; see `leaving` and `rounds`."""
+
+
+class Leaving(Protocol):
+    """What rewritten code calls of the object that records a loop."""
+
+    def round_began(self) -> None: ...
+
+    def caught(self) -> tuple[type[BaseException], ...]: ...
+
+    def handle(self, error: BaseException | None) -> None: ...
+
+    def loop_ended(self) -> None: ...
 
 
 class Driver(Protocol):
@@ -17,13 +29,9 @@ class Driver(Protocol):
 
     def stops(self, file: str, line: int) -> bool: ...
 
+    def in_trainer(self) -> bool: ...
+
     def left(self, key: str) -> None: ...
-
-    def iteration_began(self) -> None: ...
-
-    def caught(self) -> tuple[type[BaseException], ...]: ...
-
-    def handle(self, error: BaseException | None) -> None: ...
 
 
 @dataclass(slots=True)
@@ -32,8 +40,8 @@ class ScriptState:
     """None until the script has joined."""
     rounds: dict[str, int] = field(default_factory=dict)
     """The rounds that each function's outermost loop has begun, by the loop's key."""
-    epoch_loop: str = ""
-    """The key of the running loop over epochs, if its epochs are recorded; else empty."""
+    recorded: dict[str, Leaving] = field(default_factory=dict)
+    """The running loops whose rounds are recorded, by their keys: at most one over epochs, and one over steps."""
     is_outside_run: bool = False
     """Whether all that the script trains from here on is outside the run, as a later fold is."""
     exit_cause: int = 0
@@ -41,7 +49,9 @@ class ScriptState:
 
 
 LEAVABLE: set[str] = set()
-"""The keys of the loops that catch `EpochLeft`."""
+"""The keys of the loops that catch `RoundLeft`, and are the outermost of their functions."""
+NESTED: set[str] = set()
+"""The keys of the other loops that catch it."""
 TRAINING_LOOPS: set[str] = set()
 """The key of the training's outermost loop. Of the nested loops of a function, only this one reports its end."""
 SCRIPT = ScriptState()

@@ -40,6 +40,20 @@ class ScriptPass:
     has_ended: bool = False
 
 
+class PassPlace(NamedTuple):
+    """Where a script is in its passes at the end of a step."""
+
+    batches: int
+    """The batches of all its steps so far."""
+    epoch: int
+    pass_began: float
+    """The script's position at the start of the present pass."""
+    in_pass: int
+    """The samples of the steps in that pass."""
+    batches_left: int | None
+    """The further batches of that pass; None if they are not known."""
+
+
 class _Batch(NamedTuple):
     number: int
     """Counts the batches of all training passes."""
@@ -59,6 +73,12 @@ class BatchCadence:
         """Whether the latest batch was a copy."""
         self.reads_on = False
         """Whether the training pass has just ended under a script that has yet to train on its last batches."""
+        self.stepped_samples = 0
+        """The samples in the steps of the training pass so far, without its last step."""
+        self.batches_to_leave = 0
+        """The batches that belong to rounds which the script leaves; see `leave_to`."""
+        self._leaving: tuple[ScriptPass, PassPlace] | None = None
+        """The pass in which the script leaves rounds, and the place that it is to have after them."""
         self.step_was_skipped = step_was_skipped
         self._loop, self._planner = loop, planner
         self._position, self._accumulation = planner.position, planner.accumulation
@@ -136,8 +156,9 @@ class BatchCadence:
     def _adopt(self, this: ScriptPass) -> None:
         """Make a pass the training pass, at its first backward pass."""
         continues_step = self._accumulation.backwards > 0
-        self.current, self._unproven, self._entered = this, None, None
-        self._position.begin_pass()
+        if self.current is None or self.current.inner is not this.inner:  # else the script has left rounds of it
+            self._position.begin_pass()
+        self.current, self._unproven, self._entered, self.stepped_samples = this, None, None, this.left_out
         self._position.in_pass = this.left_out + this.samples
         first = self._pass_began = self.handed
         self.handed, self._lead = first + this.handed, this.handed
@@ -167,10 +188,57 @@ class BatchCadence:
         if self.current is None or self.current.inner is not inner:
             self._position.begin_pass()
         self._position.in_pass = self._loop.epoch_samples
+        self._forget_pass(inner)
+
+    def _forget_pass(self, inner: Pass) -> None:
         self.current = ScriptPass(inner, None, has_ended=True)
         self._waiting.clear()
-        self._accumulation.backwards = 0
-        self._entered, self._unproven, self._has_stepped = None, None, True
+        self._accumulation.backwards = self.stepped_samples = 0
+        self._entered, self._unproven, self._has_stepped, self.reads_on = None, None, True, False
+
+    # Rounds that a restarted script leaves
+
+    @property
+    def fetched(self) -> int:
+        """The batches of all training passes, and of one that may turn out to train."""
+        return self.handed + (self._unproven.handed if self._unproven else 0)
+
+    def place(self) -> PassPlace | None:
+        """Return the place at the end of a step; None while the batches that the script holds are not plain."""
+        this, held = self.current, len(self._waiting) + (self._entered is not None)
+        if this is None or not self._knows_lag or self._unproven is not None or held >= this.handed:
+            return None
+        used, shape = this.handed - held, this.inner.shape
+        samples = used * shape.batch if held and shape else this.samples * used // this.handed
+        left = None if this.length is None else this.length - used
+        return PassPlace(self.handed - held, this.inner.epoch, self._position.pass_began, this.left_out + samples, left)
+
+    def leave_to(self, place: PassPlace) -> None:
+        """Go to a later place. The batches before it are copies that no step follows, if the script asks for them."""
+        this = self._unproven or self.current
+        assert this is not None, "the script has had a batch"
+        self.batches_to_leave, self._leaving = place.batches - self.fetched, (this, place)
+        self.leave_steps_of(this)
+        self.handed, self.gave_copy = place.batches, True
+        self._position.move_in_pass(place.pass_began, place.in_pass)
+        if self.batches_to_leave <= 0:
+            self.end_leaving()
+
+    def leave_steps_of(self, this: ScriptPass) -> None:
+        """Make a pass the training pass, in which the script leaves rounds."""
+        assert self._leaving is not None, "see `leave_to`"
+        self._leaving = this, self._leaving[1]
+        self._loop.passes.leave_steps(this.inner, self._leaving[1].epoch)
+        self._forget_pass(this.inner)
+
+    def end_leaving(self) -> None:
+        """Let the rest of the pass begin like a new pass, at the place of `leave_to`. Further calls do nothing."""
+        if self._leaving is None:
+            return
+        (this, place), self._leaving, self.batches_to_leave = self._leaving, None, 0
+        this.length, this.left_out, this.handed, this.samples = place.batches_left, place.in_pass, 0, 0
+        this.copies.clear()
+        self.stepped_samples = place.in_pass
 
     # The batches of the training pass
 
@@ -324,6 +392,8 @@ class BatchCadence:
         batches = self.handed - self._step_began - (len(self._waiting) if self._reads_ahead else 0)
         self._accumulation.step_ended(batches, is_usual=self._step_is_usual and not is_last)
         self._has_stepped = True
+        if not is_last:
+            self.stepped_samples = self._position.in_pass - self.ahead
         self._steps_on_batch += 1
         if not ITERATIONS.is_dry:
             self._most_steps_on_batch = max(self._most_steps_on_batch, self._steps_on_batch)

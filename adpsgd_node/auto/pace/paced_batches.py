@@ -29,6 +29,8 @@ class PacedBatches(Batches):
         super().__init__(assigned)
         self._cadence, self._position, self._copies = cadence, planner.position, copies
         self._pass: ScriptPass | None = None
+        self._unused: Any = NO_BATCH
+        """The one copy that serves for all rounds which the script leaves."""
         self._stream_has_ended = self._had_short_batch = False
 
     def script_pass(self, handed: int = 0) -> ScriptPass:
@@ -56,6 +58,8 @@ class PacedBatches(Batches):
             self._end(drawing, this)
         if this is not cadence.current and cadence.reads_on and self._copies.has_batch:
             cadence.go_on_with(this)
+        if cadence.batches_to_leave:
+            return self._left_batch(drawing, this)
         if this is not cadence.current:
             cadence.before_unproven_batch()
             batch, is_copy = self._next_batch(drawing, this, wants_copy=False)
@@ -75,6 +79,20 @@ class PacedBatches(Batches):
             raise
         cadence.after_batch(is_copy=is_copy)
         return batch
+
+    def _left_batch(self, drawing: Drawing, this: ScriptPass) -> Any:
+        """Return a batch for a round that a restarted script leaves. Only its loop's header gets that batch."""
+        cadence = self._cadence
+        if self._unused is NO_BATCH:
+            if not self._copies.has_batch and (batch := self._real_batch(drawing)) is not NO_BATCH:
+                self._copies.keep(batch)
+            self._unused = self._copies.copy()
+            cadence.leave_steps_of(this)
+        this.handed += 1
+        cadence.batches_to_leave -= 1
+        if not cadence.batches_to_leave:
+            cadence.end_leaving()
+        return self._unused
 
     def _next_batch(self, drawing: Drawing, this: ScriptPass, *, wants_copy: bool) -> tuple[Any, bool]:
         """Return the next batch, and whether it is a copy. A real one is not to be had at the run's end."""
@@ -136,7 +154,10 @@ class PacedBatches(Batches):
             this.has_ended = True
             if this is self._cadence.current:
                 self._cadence.pass_ended()
-            self._assigned.loop.end_pass(drawing.this)
+            if self._cadence.batches_to_leave:
+                self._assigned.loop.passes.exhaust(drawing.this)
+            else:
+                self._assigned.loop.end_pass(drawing.this)
         raise self._ended()
 
     def _along_with_partner(self) -> Any:

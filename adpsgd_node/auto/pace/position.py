@@ -34,6 +34,11 @@ class Position:
         self._before_pass += self.in_pass
         self.in_pass = 0
 
+    def move_in_pass(self, pass_began: float, in_pass: int) -> None:
+        """Note that the script has gone to a later place in its passes, without the batches before it."""
+        self.in_pass = in_pass
+        self._shift += pass_began - self.pass_began
+
     def move_to(self, steps: int, ahead: int = 0) -> None:
         """Note that the script's own count shows so many steps. ahead: the samples that it has fetched beyond these."""
         self.steps = steps

@@ -46,6 +46,8 @@ def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = Tr
     steps = int(behind)
     if steps < 1:
         return Turn.REAL
+    if nodes == 1:  # the script catches up after a restart, and then has each step of one machine
+        return Turn.DRY if can_repeat else Turn.IDLE
     if not can_repeat:
         return Turn.IDLE if steps > FAR_SPREADS * spread_of(nodes) else Turn.REAL
     return Turn.REAL if steps <= spread_of(nodes) and draw * (steps + 1) < 1 else Turn.DRY

@@ -419,12 +419,20 @@ class Passes:
 
     def leave_epoch(self, this: Pass) -> None:
         """Make a skipped pass the training pass of its epoch, and end it without any step."""
-        if this is not self.current:
-            self._candidates.remove(this)
-            self.current, self.trained = this, self.trained + 1
-        self._forget_backwards()
+        self._train_without_step(this)
         self._unassign(this)
-        this.trains = this.closed = this.exhausted = True
+        this.closed = this.exhausted = True
+
+    def leave_steps(self, this: Pass, epoch: int) -> None:
+        """Make a pass the training pass of this epoch, and put back its batches so far, which get no step."""
+        self._train_without_step(this)
+        self._count(this, this.pending, put_back=True)
+        this.epoch = epoch
+
+    def _train_without_step(self, this: Pass) -> None:
+        if this is not self.current:
+            self.train_on(this)
+        self._forget_backwards()
         self._has_new_batch = False
 
     def finish(self) -> None:

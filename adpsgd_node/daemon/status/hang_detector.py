@@ -33,6 +33,7 @@ class HangDetector:
         """Id of the process that `_monitor` measures."""
         self._first_step = 0
         """The last step before the present script."""
+        self._no_op_s = 0.0
 
     def begin(self, step: int) -> None:
         """Record that a script attaches. `step`: number of the last step before."""
@@ -53,7 +54,9 @@ class HangDetector:
         if header is None or self._monitor is None:
             return
         waits_for_others = header.waiting or (steps_wait and self._node.training.waiting_step)
-        self._monitor.update(now, header.step, excused=bool(header.awaited or waits_for_others))
+        # A script that catches up with the run makes only dry steps, which `header.step` does not count.
+        catches_up, self._no_op_s = header.no_op_s != self._no_op_s, header.no_op_s
+        self._monitor.update(now, header.step, excused=bool(header.awaited or waits_for_others or catches_up))
         self._monitor.update_pause(now, header.pauses, header.usual_pause_s if header.busy else None)
         self._set_stalled(now, stalled=self._monitor.stalled(now))
 

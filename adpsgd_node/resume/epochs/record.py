@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-FORMAT = 1
+FORMAT = 2
+"""In format 1, a script had made only its own node's steps, and most of its counts had only these."""
 MAX_RECORD_BYTES = 64 << 20
 """Largest record of one rank. An epoch usually adds about a kilobyte."""
 
@@ -43,8 +44,6 @@ class Epoch:
     """The result of `Setup.changes`."""
     loop: dict[str, Any] = field(default_factory=dict)
     """The parameter groups' settings, and what the node knew of the loop, at the epoch's end."""
-    has_counter: bool = False
-    """Whether a counter of the script followed the run."""
     least_progress: int = 0
     """The run's progress from which its model has all that the epoch has done to it."""
     next_settings: list[Any] = field(default_factory=list)
@@ -60,14 +59,21 @@ class EpochRecord:
         self.epochs: dict[int, Epoch] = {}
         self.failures: dict[str, str] = {}
         """The obstacle of each experiment that `has_failed`."""
+        self._own_steps: dict[int, int | None] = {}
+        """For each epoch in format 1, the steps that this node had made by its end; None if they are not known."""
         usual = vars(Epoch(number=0, experiment=""))
         with contextlib.suppress(OSError), self.path.open("rb") as file:
             for line in file.read(2 * MAX_RECORD_BYTES).splitlines():
                 with contextlib.suppress(ValueError, TypeError, RecursionError):
                     version, stored = json.loads(line)
+                    has_counter = version == 1 and dict.pop(stored, "has_counter", False)
                     epoch = Epoch(**stored)
-                    if version == FORMAT and all(type(vars(epoch)[name]) is type(usual[name]) for name in usual):
+                    is_sound = all(type(vars(epoch)[name]) is type(usual[name]) for name in usual)
+                    if version in (1, FORMAT) and is_sound:
                         self._note(epoch)
+                        self._own_steps.pop(epoch.number, None)
+                        if version == 1:
+                            self._own_steps[epoch.number] = None if has_counter else epoch.loop.get("position")
 
     def add(self, epoch: Epoch) -> bool:
         """Append an epoch, and return whether the record has room for more. Raises `OSError`."""
@@ -86,14 +92,15 @@ class EpochRecord:
         while self.epochs and next(reversed(self.epochs)) >= number:
             self.epochs.popitem()
 
-    def leavable(self, first: Epoch, progress: int) -> tuple[range, str]:
+    def leavable(self, first: Epoch, progress: int, batches: int) -> tuple[range, str]:
         """Return the epochs that a restarted script can leave, and why it must replay those before them.
 
         An epoch that is replayed may need what earlier ones have made, such as a file that it removes. So the script
         replays all epochs up to the last one that it cannot leave.
 
-        first: the script's first epoch in this start. progress: that of the run.
+        first: the script's first epoch in this start. progress: that of the run. batches: those of a pass.
         """
+        self._drop_partial_counts(first.number, batches)
         own = [epoch for epoch in self.epochs.values() if epoch.number >= first.number]
         if failure := self.failures.get(first.experiment):
             return range(0), failure
@@ -111,6 +118,13 @@ class EpochRecord:
             elif not (obstacle := epoch.obstacle) and epoch.at_join != (first.at_join and number == first.number):
                 obstacle = "the script has begun at another epoch than before"
             if obstacle:
-                # Counters jump while epochs are replayed, and would then be moved twice.
-                return range(0) if trained[-1].has_counter else range(number + 1, end), obstacle
+                return range(number + 1, end), obstacle
         return range(first.number, end), ""
+
+    def _drop_partial_counts(self, first: int, batches: int) -> None:
+        """Forget the epochs in format 1 unless this node had made all their steps. Their replay is recorded instead."""
+        for number, steps in self._own_steps.items():
+            if (epoch := self.epochs.get(number)) is not None and not epoch.obstacle:
+                in_epoch = -(-batches // (epoch.loop.get("step_batches") or 1))
+                if steps != (number + 1 - first) * in_epoch:
+                    del self.epochs[number]

@@ -28,6 +28,7 @@ from adpsgd_node.resume.epochs.view import (
     Process,
     View,
     Viewer,
+    is_pass,
     is_value,
     remove_field,
     set_field,
@@ -62,8 +63,6 @@ class Reach:
     viewer: Viewer
     in_checkpoints: Callable[[], Collection[int]]
     """Returns the `identity` of each tensor and parameter group whose values the node's checkpoints have."""
-    counters: Callable[[], Collection[str]]
-    """Returns the last names of the variables that follow the run."""
 
     def roots(self) -> dict[Key, Any]:
         """Return the objects at which paths begin."""
@@ -136,7 +135,6 @@ class Setup:
         """Return what has changed in these objects, as JSON for `apply`. Raises `UnrepeatableError`."""
         saved, changes = self._reach.in_checkpoints(), []
         encoder, of_signals = _SharingEncoder(self, saved), _in_signal_handlers()
-        limited = self._reach.names.limited_counts.difference(self._reach.counters())
         for seen in self._seen.values():
             self._check_readable(seen, saved)
             for action, key, value in self._changes_of(seen, saved):
@@ -146,9 +144,6 @@ class Setup:
                 is_request = value is True or (type(value) is int and seen.view.fields.get(key, 0) is None)
                 if last in self._reach.names.time_limits or (is_request and last in of_signals):
                     continue
-                old = seen.view.fields.get(key)
-                if last in limited and type(old) is type(value) is int and abs(value - old) > 1:
-                    raise UnrepeatableError(f"`{name}` may limit the steps of each start, or those of the training")
                 try:
                     changes.append([seen.path, action, key, encoder.encode(value)])
                 except (NotPlainError, ModelAliasError) as error:
@@ -175,6 +170,8 @@ class Setup:
             if old is new or _is_same(old, new) or self._is_clock(old, new):
                 continue
             if isinstance(old, torch.Tensor) and identity(new) in saved:
+                continue
+            if self._reach.viewer.follows_passes and is_pass(old) and is_pass(new):
                 continue
             is_sealed = Access.COMPARE in (before.access, after.access) or isinstance(old, torch.nn.Parameter)
             if is_sealed or _has_code(old) or _has_code(new) or key in ("param_groups", "__state__"):

@@ -10,10 +10,12 @@ import contextlib
 import datetime
 import enum
 import functools
+import gc
 import io
 import itertools
 import numbers
 import os
+import queue
 import re
 import sys
 import threading
@@ -105,8 +107,12 @@ def is_value(kind: type) -> bool:
 class Viewer:
     """Makes the views for one loop."""
 
-    def __init__(self, names: LoopNames) -> None:
-        """names: those in the loop's code, by which it may reach the objects of a library."""
+    def __init__(self, names: LoopNames, *, follows_passes: bool = False) -> None:
+        """names: those in the loop's code, by which it may reach the objects of a library.
+
+        follows_passes: whether the node itself takes an open pass over the training data to its place after a restart.
+        """
+        self.follows_passes = follows_passes
         self._mentioned, self._assigned = sorted(names.mentioned), sorted(names.assigned)
         self._by_class: dict[type, Callable[[Any], View]] = {}
 
@@ -148,6 +154,10 @@ class Viewer:
         ]
         if chosen := next((view for kinds, view in choices if issubclass(kind, kinds)), None):
             return chosen
+        if kind is types.GeneratorType and self.follows_passes:
+            return _generator
+        if issubclass(kind, queue.Queue) and self.follows_passes:  # as of a thread that reads the pass ahead
+            return lambda _: View({}, Access.NONE)
         if any("__next__" in vars(base) for base in kind.__mro__):
             return lambda _: View({}, Access.NONE)
         constructors = (vars(base).get("__new__") for base in kind.__mro__[:-1] if base is not types.SimpleNamespace)
@@ -344,6 +354,24 @@ def _function(function: types.FunctionType) -> View:
     return View(fields | dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)))
 
 
+def is_pass(thing: Any) -> bool:
+    """Return whether an object is an iterator that the node has given a loader."""
+    return type(thing).__module__.startswith("adpsgd_node.") and hasattr(type(thing), "__next__")
+
+
+def _generator(generator: Any) -> View:
+    """Return the view of a generator. One that only hands on pass after pass has no state but its numbers."""
+    if (frame := generator.gi_frame) is None:
+        return View({}, Access.NONE)
+    if str(frame.f_globals.get("__name__")).startswith("adpsgd_node."):  # the node's `itertools.cycle`
+        return View({})
+    held = [*gc.get_referents(generator), *gc.get_referents(frame)]  # these include the iterators of its loops
+    iterators = [one for one in held if hasattr(type(one), "__next__")]
+    if generator.gi_code.co_filename not in SOURCES or not iterators or not all(map(is_pass, iterators)):
+        return View({}, Access.NONE)
+    return View({name: value for name, value in local_variables(frame).items() if is_value(type(value))})
+
+
 def _cell(cell: types.CellType) -> View:
     with contextlib.suppress(ValueError):  # the variable is not set yet
         return View({"__value__": cell.cell_contents})
@@ -362,6 +390,8 @@ def set_field(thing: Any, key: Any, value: Any) -> None:
     """Assign a field of an object's view."""
     if type(thing) is types.FrameType:
         set_local(thing, key, value)
+    elif type(thing) is types.GeneratorType and thing.gi_frame is not None:
+        set_local(thing.gi_frame, key, value)
     elif type(thing) is types.CellType:
         thing.cell_contents = value
     elif isinstance(thing, type):

@@ -341,6 +341,10 @@ class KeptFiles:
             changed, self.changed = self.changed, {}
         return list(changed)
 
+    @property
+    def has_recent(self) -> bool:
+        return bool(self._recent)
+
     def take_recent(self) -> set[str]:
         """Return the files that have gone through the journal since the last call."""
         with self._lock:

@@ -80,6 +80,8 @@ class StateSaver:
         reader: reads tensors that are on a device.
         averages: the script's moving averages of the weights.
         """
+        self.defers_last: Callable[[], bool] = bool
+        """Returns whether the last state of a node that leaves is to wait for the end of the loop's round."""
         self._folder = Path(folder) if folder else None
         self._header = header
         self._optimizers = optimizers
@@ -150,7 +152,7 @@ class StateSaver:
         optimizer steps, while schedulers may still have to step, or while the device cannot be used.
         """
         if self._between_steps and (self._loop_done_with_step or not self._has_objects) and self._reader.at_rest:
-            self.save_if_requested()
+            self.save_if_requested(is_urgent=True)
 
     def before_step(self) -> None:
         """Note that the next step starts. Save a requested state first, if the loop has given no earlier chance."""
@@ -173,7 +175,7 @@ class StateSaver:
         del all_have_written
         return 0
 
-    def save_if_requested(self) -> None:
+    def save_if_requested(self, *, is_urgent: bool = False) -> None:
         """Save the current state if the daemon has asked for it."""
         header = self._header
         if header.trainer_state is TrainerState.SETTLING:
@@ -187,6 +189,8 @@ class StateSaver:
             or header.trainer_state is not TrainerState.STEPPING
         ):
             self._save(header.save_state)
+            return
+        if not is_urgent and self.defers_last():
             return
         # The node leaves: no step may follow this state.
         self._served = header.state_taken = header.save_state  # first, as the daemon may interrupt what follows

@@ -134,8 +134,9 @@ class ShardedStateSaver(StateSaver):
         self._together = False
         return number
 
-    def save_if_requested(self) -> None:
+    def save_if_requested(self, *, is_urgent: bool = False) -> None:
         """Do nothing while the ranks make steps; afterwards, report that there is no state."""
+        del is_urgent
         if self._header.trainer_state is not TrainerState.STEPPING and self._header.save_state > self._served:
             self._save(self._header.save_state)
 

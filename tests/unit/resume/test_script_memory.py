@@ -271,11 +271,11 @@ for at in range(6):
     assert desk.warnings == []
 
 
-def test_counts_of_steps_and_sums_of_one_epoch_begin_again(desk: Desk) -> None:
+def test_counts_of_steps_and_sums_of_one_epoch_are_those_of_one_machine(desk: Desk) -> None:
     source = "steps, seen = 0, []\nfor at in range(6):\n    rows = []\n    for batch in loader:\n        steps += 1\n"
     source += "        rows.append(1)\n        learn()\n        write('status', at)\n    seen.append(len(rows))\n"
     desk.start(source, stop=45)
-    assert desk.start(source + "note((steps, seen))", before=45) == [(4 + 15, [10, 10, 10, 10, 5, 10])]
+    assert desk.start(source + "note((steps, seen))", before=45) == [(60, [10] * 6)]
 
 
 def test_after_an_edit_the_history_goes_on_and_the_best_model_is_kept_beside_the_new_one(desk: Desk) -> None:
@@ -376,7 +376,7 @@ def test_a_history_beyond_the_limit_is_named_and_the_best_score_is_kept(desk: De
     assert "`history` is too large" in desk.warnings[0]
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "values": [], "epoch": "7"}'])
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 3}', '{"format": 1, "values": [], "epoch": "7"}'])
 def test_a_damaged_snapshot_is_named_and_the_files_are_still_put_back(desk: Desk, text: str) -> None:
     desk.start(PLAIN, stop=31)
     (desk.kept / "variables.json").write_text(text)

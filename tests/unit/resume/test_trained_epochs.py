@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import textwrap
 from pathlib import Path
 
@@ -29,6 +30,12 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Machine:
 
 DATA = {
     "count of steps": script("steps = 0", seen="steps", step="steps += 1"),
+    "count with a limit": script("made = 0", seen="made", step="if (made := made + 1) == 99: raise SystemExit"),
+    "scheduler of another class": script(
+        "class Warm:\n    calls = 0\n    def step(self):\n        self.calls += 1\n"
+        "        group['lr'] = self.calls / 99\nwarm = Warm()",
+        step="warm.step()",
+    ),
     "history that the next epoch reads": script("rows = []", "rows.append(score())", "last", before="last = rows[-1:]"),
     "variable that the first epoch lacks": script("", "loss = score()", "last", before="last = epoch and loss"),
     "cut behind a flag": script(
@@ -151,7 +158,6 @@ HIDDEN = {
     "`own.level`": script("import threading\nown = threading.local()\nown.level = 0", "own.level += 1", "own.level"),
     "`os.environ`": script("", "os.environ['LEVEL'] = str(epoch)", "os.getenv('LEVEL')"),
     "`shared._obj.value`": script("shared = multiprocessing.Value('i')", "shared.value += 1", "shared.value"),
-    "`made` may limit": script("made = 0", step="if (made := made + 1) == 99: raise SystemExit"),
     "changes the model": script(before="model.bias.data += 1"),
     "`finally`": "for epoch in range(6):\n    try:\n        for batch in loader: learn(0)\n    finally: note(epoch)",
     "one training pass in each": "for stage in range(1):" + textwrap.indent(script(), "    "),
@@ -241,12 +247,28 @@ def test_no_sample_of_a_data_set_is_read_and_no_code_of_the_script_runs(machine:
     assert machine.restart(script(setup)) == [4, 5], machine.said
 
 
-@pytest.mark.parametrize("damage", ['[1,{"number":1,"exp', '[2,{"number":1,"experiment":""}]', '[1,{"number":"1"}]'])
+@pytest.mark.parametrize("damage", ['[2,{"number":1,"exp', '[3,{"number":1,"experiment":""}]', '[2,{"number":"1"}]'])
 def test_an_epoch_whose_record_is_damaged_is_replayed(machine: Machine, damage: str) -> None:
     machine.start(script(), stop=40)
     lines = (path := machine.kept / "epochs-0.jsonl").read_text().split()
     path.write_text("\n".join([lines[0], damage, *lines[2:]]))
     assert machine.start(script(), before=40)[1] == [0, 1, 4, 5]
+
+
+@pytest.mark.parametrize(("own_part", "has_counter", "first"), [(1, False, 4), (0.5, False, 0), (1, True, 0)])
+def test_a_record_in_format_1_is_used_if_it_shows_that_the_node_has_made_all_steps(
+    machine: Machine, own_part: float, has_counter: bool, first: int
+) -> None:
+    source = DATA["count of steps"]
+    expected, _ = machine.start(source, script_folder="")
+    machine.start(source, stop=40)
+    path = machine.kept / "epochs-0.jsonl"
+    epochs = [json.loads(line)[1] for line in path.read_text().split()]
+    for epoch in epochs:
+        steps = epoch["loop"]["position"] = int(own_part * epoch["loop"]["position"])
+        epoch["changes"] = [[["__globals__"], "set", "steps", steps]]
+    path.write_text("\n".join(json.dumps([1, {**epoch, "has_counter": has_counter}]) for epoch in epochs))
+    assert machine.start(source, before=40) == (expected[40:], list(range(first, 6)))
 
 
 @pytest.mark.parametrize(
