@@ -23,6 +23,9 @@ MAX_DISAGREEMENT = 0.001
 """The default of --tolerance."""
 MAX_DISTANCE_OF_AVERAGE = 0.005
 """An average trails the weights, and ultralytics saves it in float16."""
+SAVED_BEFORE_THE_END = "was written before the nodes agreed"
+"""No node knows which epoch of a loop of unknown length is the last. So the last file of such a program has that
+epoch's model, on which the nodes agree within --tolerance, and a warning may say that it is not the final one."""
 
 
 class Step(NamedTuple):
@@ -85,10 +88,18 @@ def faults(program: Program, result: Result) -> Iterator[str]:
             yield f"node {name} has made its last step at {end:.0%} of the run"
         if not node.loss <= LOSS_MARGIN * alone.loss:
             yield f"node {name} has a held-out loss of {node.loss:.4g}, and one machine of {alone.loss:.4g}"
-        if not distance <= (MAX_DISTANCE_OF_AVERAGE if program.saves_average else 0):
+        if not distance <= _allowed_distance(program):
             yield f"{program.last_file} of node {name} differs from the run's model by {distance:.1e} of its norm"
     for warning in result.warnings:
-        yield f"a node warns: {warning}"
+        if program.shows_length or SAVED_BEFORE_THE_END not in warning:
+            yield f"a node warns: {warning}"
+
+
+def _allowed_distance(program: Program) -> float:
+    """Return how far a program's last file may be from the run's model."""
+    if program.saves_average:
+        return MAX_DISTANCE_OF_AVERAGE
+    return 0 if program.shows_length else MAX_DISAGREEMENT
 
 
 def _wrong_rate(step: Step, alone: Machine) -> str:

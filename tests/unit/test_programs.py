@@ -60,6 +60,12 @@ def test_a_plain_loop_must_make_each_step_of_one_machine() -> None:
     assert "node b has not made one machine's 100 steps" in fault
 
 
+@pytest.mark.parametrize(("shows_length", "distance", "count"), [(True, 1e-4, 2), (False, 1e-4, 0), (False, 0.01, 1)])
+def test_the_last_file_of_a_loop_of_unknown_length_is_within_the_tolerance(shows_length, distance, count) -> None:
+    result = replace(GOOD, distances=[0, distance], warnings=["last.pt was written before the nodes agreed"])
+    assert len(list(faults(replace(PROGRAM, shows_length=shows_length), result))) == count
+
+
 def test_the_warnings_of_both_nodes_are_read_once() -> None:
     line = "10:00:00 WARNING a from-script: it lags. Start the nodes with {}, this one as: adpsgd-node up --auto x\n"
     log = 2 * (line.format("--epochs 3") + line.format("--epochs 3 --batches 'm:s[0]'"))

@@ -510,7 +510,7 @@ class TrainerHost:
         node.session.samples.follow()
         # A target would not shorten a loop that makes all its steps on each node, and the script has said what would.
         if node.training.model_buffer is None or not node.training.model_buffer.header.makes_all_steps:
-            node.run_store.warn_without_target(loop_time, node.training.progress()[0])
+            node.run_store.tell_of_missing_target(loop_time, node.training.progress()[0])
         # NONE: the script has detached from its node but still runs, or it copies the model before its first step
         resting = node.trainer_state is TrainerState.NONE
         if node.phase is Phase.TRAINING and node.session.algorithm.averages and resting != node.session.gossip.resting:

@@ -115,9 +115,9 @@ class RunStore:
         """Whether that script is to run even if the run is finished, as its previous start has not ended well."""
         self.samples_before_target = 0
         """The run's samples before this node both trained and knew of a target. Its script could not stop sooner."""
-        self._warn_no_target_at: float | None = None
-        """Loop time at which to warn if the run still has no target. It is None before the first check, and infinite
-        once the warning is logged."""
+        self._tell_no_target_at: float | None = None
+        """Loop time at which to say that the run still has no target. It is None before the first check, and infinite
+        once that is logged."""
         self._save_failed = False
         """Whether the last attempt to write the record failed. Further failures in a row are not logged."""
         self._stepped_at = self._noted_at = 0.0
@@ -673,17 +673,16 @@ class RunStore:
             f"finished, start one of the other nodes{'' if newest is None else instead}"
         )
 
-    def warn_without_target(self, now: float, steps: int) -> None:
-        """Warn once if the run has trained for a while without a target; other nodes have time to set one."""
-        if self._warn_no_target_at is None:
-            self._warn_no_target_at = now + NO_TARGET_AFTER_S
-        if now < self._warn_no_target_at or steps < NO_TARGET_AFTER_STEPS or self.target_samples:
+    def tell_of_missing_target(self, now: float, steps: int) -> None:
+        """Say once that the run has trained for a while without a target; other nodes have time to set one."""
+        if self._tell_no_target_at is None:
+            self._tell_no_target_at = now + NO_TARGET_AFTER_S
+        if now < self._tell_no_target_at or steps < NO_TARGET_AFTER_STEPS or self.target_samples:
             return
-        self._warn_no_target_at = math.inf
-        self._log.warning(
-            "the run has no target, so it ends only when its training scripts end; to end the run after N samples, "
-            "run `adpsgd-node set --samples N`. For a script with epochs, start the nodes with --epochs and the epochs "
-            "of all its stages"
+        self._tell_no_target_at = math.inf
+        self._log.info(
+            "the run has no target, so it ends when its training scripts end; to end the run after N samples, "
+            "run `adpsgd-node set --samples N`"
         )
 
     def reach(self) -> None:

@@ -133,29 +133,29 @@ async def test_epochs_are_those_of_the_run_and_a_script_with_other_data_hears_of
 async def test_a_run_without_a_target_is_told_once_within_a_minute(
     keep: Keep, caplog: pytest.LogCaptureFixture, origin: Origin
 ) -> None:
+    caplog.set_level("INFO")
     keeper = keep(asking())
     keeper.begin(origin)
     for now in (100.0, 100.0 + 0.9 * NO_TARGET_AFTER_S):
-        keeper.warn_without_target(now, steps=50)
-    assert not warnings(caplog), "a node that still loads may name one"
-    keeper.warn_without_target(159.0, steps=2)
-    assert not warnings(caplog), "a counter gives the target only after some steps"
+        keeper.tell_of_missing_target(now, steps=50)
+    assert "no target" not in caplog.text, "a node that still loads may name one"
+    keeper.tell_of_missing_target(159.0, steps=2)
+    assert "no target" not in caplog.text, "a counter gives the target only after some steps"
     for now in (160.0, 161.0, 900.0):
-        keeper.warn_without_target(now, steps=50)
-    (warning,) = warnings(caplog)
-    assert "`adpsgd-node set --samples N`" in warning
+        keeper.tell_of_missing_target(now, steps=50)
+    assert caplog.text.count("`adpsgd-node set --samples N`") == 1
+    assert not warnings(caplog), "the scripts' own end finishes such a run"
 
 
-async def test_a_run_that_got_its_target_in_time_has_no_such_warning(
-    keep: Keep, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_run_that_got_its_target_in_time_has_no_such_line(keep: Keep, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
     run = asking()
     keeper = keep(run)
     keeper.begin(Origin())
-    keeper.warn_without_target(100.0, steps=50)
+    keeper.tell_of_missing_target(100.0, steps=50)
     run.hear(run.state.with_target(4000))
-    keeper.warn_without_target(200.0, steps=50)
-    assert not warnings(caplog)
+    keeper.tell_of_missing_target(200.0, steps=50)
+    assert "no target" not in caplog.text
 
 
 async def test_a_finish_is_of_the_target_that_was_reached(keep: Keep) -> None:
