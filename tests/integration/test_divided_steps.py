@@ -19,7 +19,7 @@ torch.set_num_threads(1)
 name, pause, whole = sys.argv[1], float(sys.argv[2]), {WHOLE}
 rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 data, batch, taken = [dict(labels=row) for row in range(40_000)], 2 // ranks, []
-turns, slots = itertools.cycle(range(whole)), []
+turns = itertools.cycle(range(whole))
 
 class Net(torch.nn.Module):
     def __init__(self):
@@ -27,19 +27,18 @@ class Net(torch.nn.Module):
         self.layer, self.probe = torch.nn.Linear(16, 1), torch.nn.Parameter(torch.zeros(whole))
     def forward(self, labels):
         time.sleep(0 if os.path.exists(name + ".ends") else pause)
-        taken.append(labels.tolist())
         loss = (self.layer(torch.randn(len(labels), 16)) - torch.randn(len(labels), 1)).square().mean()
+        loss.register_hook(lambda _: taken.append(labels.tolist()))  # only a real micro-batch has a backward pass
         # The probe's gradient is the weight of each micro-batch, provided that the ranks have averaged it.
-        slots.append(slot := next(turns))
-        return dict(loss=loss + self.probe[slot] * (1 + 2 * rank) / ranks)
+        return dict(loss=loss + self.probe[next(turns)] * (1 + 2 * rank) / ranks)
 
 def note():
+    if not taken:
+        return
     with open(f"{{name}}-{{rank}}.jsonl", "a") as notes:
-        weights = model.probe.grad.tolist()
-        print(json.dumps(dict(rows=taken, weights=weights[slots[0] :] + weights[: slots[0]],
-                              pid=os.getpid())), file=notes)
+        weights = sorted(filter(None, model.probe.grad.tolist()))
+        print(json.dumps(dict(rows=taken, weights=weights, pid=os.getpid())), file=notes)
     taken.clear()
-    slots.clear()
 
 net = model = Net()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
@@ -150,6 +149,9 @@ async def test_steps_are_divided_from_a_slower_nodes_late_start_until_its_kill(n
     assert "training is finished" in a.text()
 
     assert all(len(set(same)) == 1 for same in zip(*(parts("b", rank) for rank in range(ranks)), strict=False))
-    for step in [*steps("a"), *steps("b"), *steps("b", ranks - 1)]:
-        part = len(step["rows"])
-        assert step["weights"] == pytest.approx([1 / part] * part + [0] * (WHOLE - part))
+    for name, rank in (("a", 0), ("b", 0), ("b", ranks - 1)):
+        # In a plain loop, the micro-batch in which the ranks exchange their gradients stands only for itself.
+        fixed = [1 / WHOLE] * (name == "b" and ranks > 1 and loop not in ("transformers", "lightning"))
+        for step in steps(name, rank):
+            drawn = len(step["rows"]) - len(fixed)
+            assert step["weights"] == pytest.approx(fixed + [(1 - sum(fixed)) / drawn] * drawn)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -12,67 +11,72 @@ from typing import Any
 import pytest
 import torch
 
-from adpsgd_node.auto.micro_batches.window import STEP, WINDOWS
 from adpsgd_node.trainer import division
 from adpsgd_node.trainer.node import loop_of
-from adpsgd_node.trainer.weighted_backward import backward_with
 from support.counted_script import CountedScript, counted_scripts
 
-PARTS = (2, 3, 1, 1, 8, 5)
-LOSS = 3.0
+WHOLE = 8
+
+
+class Gauge(torch.nn.Module):
+    """Returns a loss of 1 for each place in a step. The gradient shows the weight that each of these has had."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.ones(WHOLE))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return 1 + (self.weight - self.weight.detach()) + 0 * inputs.sum()
 
 
 class AccumulatingScript:
-    """Runs one source. It knows the number `n`, which is 8, and calls `loss_of()` for the loss of a micro-batch."""
+    """Runs one source. It knows the number `n`, which is `WHOLE`, and has a `Gauge` as its `model`."""
 
     def __init__(self, counted: CountedScript, patch: pytest.MonkeyPatch) -> None:
-        self.counted, self._patch = counted, patch
-        self.steps: list[list[float]] = []
-        """For each step that is no no-op, the weight of each of its micro-batches in the gradient."""
+        self.counted = counted
+        self.gradients: list[torch.Tensor] = []
+        """Those of the real steps."""
+        self.parts: list[int] = []
+        """The real backward passes of each of these steps."""
         self.said: list[str] = []
-        self._losses: list[torch.Tensor] = []
-        backward = torch.autograd.backward
-
-        def went_backward(*given: Any, **named: Any) -> None:
-            STEP.backwards += 1
-            watched = SimpleNamespace(param_groups=[{"params": self._losses}])
-            backward_with(STEP.weight, [watched], backward, *given, **named)
-
-        patch.setattr(torch.autograd, "backward", went_backward)
+        self._backwards = 0
+        script = counted.script
+        script.model = Gauge()
+        script.optimizer = torch.optim.Adam(script.model.parameters())
+        script.model.weight.register_post_accumulate_grad_hook(self._count_backward)
+        patch.setattr(script, "begin", self._begin, raising=False)
         patch.setattr(division, "inform", self.said.append)
-        patch.setattr(division.Division, "is_on", True)
 
-    def run(self, source: str, *, parts: Sequence[int] = PARTS, others: float = 2, **options: Any) -> dict:
-        """Run the source while the run wants these parts in turn. For the other arguments, see `CountedScript.run`."""
-        wanted = itertools.cycle(parts)
-        self._patch.setattr(division.Division, "wanted", lambda _: next(wanted))
-        self._patch.setattr(self.counted.script, "begin", self._begin, raising=False)
-        head = "n, loss_of = 8, script.begin()\n"
-        return self.counted.run(head + textwrap.dedent(source).lstrip(), others=others, **options)
+    def run(self, source: str, *, part: float = 2.5, others: float | None = None, **options: Any) -> dict:
+        """Run the source while the daemon wants this part. By default, the other nodes let the run keep up with that.
 
-    def _begin(self) -> Any:
+        For the other arguments, see `CountedScript.run`.
+        """
+        head = f"import itertools, random, torch\nn, model = {WHOLE}, script.begin()\n"
+        others = WHOLE / part - 1 if others is None else others
+        source = head + textwrap.dedent(source).lstrip()
+        return self.counted.run(source, others=others, header_fields={"divides": 1, "part": part}, **options)
+
+    def _count_backward(self, _: torch.Tensor) -> None:
+        self._backwards += 1
+
+    def _begin(self) -> torch.nn.Module:
         script = self.counted.script
 
         def stepped(steps: Any) -> None:
             if not steps.no_op:
-                self.steps.append([loss.grad.item() for loss in self._losses if loss.grad is not None])
-            self._losses = []
+                self.gradients.append(script.model.weight.grad.clone())
+                self.parts.append(self._backwards)
+            self._backwards = 0
             script.header.global_samples = int((1 + script.others) * script.header.samples)
 
         loop_of(script.node).listener = SimpleNamespace(
             round_ended=stepped, pass_ended=lambda: None, before_finish=lambda: None
         )
-        return self._loss_of
-
-    def _loss_of(self, *inputs: Any) -> torch.Tensor:
-        self._losses.append(loss := torch.tensor(LOSS, requires_grad=True))
-        return loss + 0 * len(inputs) * self.counted.script.model(torch.ones(1, 1)).sum()
+        return script.model
 
 
 def accumulating_scripts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[AccumulatingScript]:
     """As a fixture: yield a script."""
     for counted in counted_scripts(monkeypatch, tmp_path):
-        STEP.__init__()
         yield AccumulatingScript(counted, monkeypatch)
-        STEP.__init__()
-        WINDOWS.clear()

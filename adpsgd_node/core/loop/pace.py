@@ -62,6 +62,8 @@ def choose_part(wanted: float, whole: int, lead: float, steps_left: float) -> fl
     lead: the steps by which the script is ahead of the run.
     steps_left: the steps that the script has left to make up for that.
     """
+    if lead > ALLOWED_LEAD + GROWTH_PER_LEAD * steps_left:  # the parts would grow too slowly
+        return whole
     allowed = min(ALLOWED_LEAD, steps_left - 1)
     return min(whole, wanted * (1 + GROWTH_PER_LEAD * max(0.0, lead - allowed)))
 
@@ -78,9 +80,8 @@ class MicroBatchDraw:
 
     def __init__(self, dice: Random) -> None:
         self._dice = dice
-        self._deck: list[int] = []
-        self._places = range(0)
-        """The places that the deck was made of."""
+        self._decks: dict[range, list[int]] = {}
+        """What is left of the deck of some places. A pass's first step has other places to draw than the later ones."""
 
     def weights(self, part: int, whole: int, *, first: int = 0, needs_last: bool = False) -> list[float]:
         """Return the weight of each micro-batch of a step; 0 for a dry one.
@@ -100,12 +101,12 @@ class MicroBatchDraw:
         return weights
 
     def _deal(self, places: range, count: int) -> list[int]:
-        if places != self._places:
-            self._places, self._deck = places, []
-        dealt, self._deck = self._deck[:count], self._deck[count:]
+        deck = self._decks.get(places, [])
+        dealt, deck = deck[:count], deck[count:]
         if missing := count - len(dealt):
             fresh = self._dice.sample([place for place in places if place not in dealt], missing)
-            self._deck = [place for place in places if place not in fresh]
-            self._dice.shuffle(self._deck)
+            deck = [place for place in places if place not in fresh]
+            self._dice.shuffle(deck)
             dealt += fresh
+        self._decks[places] = deck
         return dealt

@@ -1,15 +1,18 @@
 """The rule for divided steps: the part, its gain, and the factor for second moments."""
 
+import math
+
 import pytest
 
-from adpsgd_node.core.gain.division import Offer, SecondMoments, best_part, expected
+from adpsgd_node.core.gain.controller import Controller
+from adpsgd_node.core.gain.division import Offer, SecondMoments, best_part, divisor_that_keeps_up, expected
 from adpsgd_node.core.gain.estimates import Estimates, Similarity, warmed_up
 from adpsgd_node.core.gain.instability import MAX_GAIN, SAFE_GAIN
 from adpsgd_node.core.gain.interval import Situation, best_interval
 from adpsgd_node.core.gain.participants import Participants
 from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.core.gain.signal import Mode
-from adpsgd_node.core.run.progress import ProgressEntry
+from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run.run_state import AskedTarget, Finish, Run, RunState
 from adpsgd_node.ids import NodeId
 
@@ -37,6 +40,57 @@ def test_a_part_is_a_divisor_unless_the_script_can_make_any():
 
 def test_slow_machines_count_by_their_speed():
     assert part(8, machines=2) == 4
+
+
+def test_the_divisor_of_fixed_steps_is_the_largest_with_which_the_run_keeps_up():
+    assert divisor_that_keeps_up(16, lambda divisor: 3 * divisor**0.5) == pytest.approx(9, rel=0.01)
+    assert divisor_that_keeps_up(4, lambda _: 5.0) == 4
+    assert divisor_that_keeps_up(4, lambda _: 0.9) == 1
+
+
+def measured(speeds, *, done=0.5, least_weight=0.0):
+    """Return the controller of the first of nodes that have computed so many micro-batches a second for 200 s."""
+    nodes, progress = [NodeId(f"n{number}", 1) for number in range(len(speeds))], ProgressCounter()
+    controller = Controller(nodes[0], progress)
+    controller.estimates, controller.has_exchanged = estimates(0.6), True
+    controller.done, controller.least_weight = done, least_weight
+    for now in range(1, 201):
+        progress.merge(ProgressEntry(node, now, speed * now, 0, now) for node, speed in zip(nodes, speeds, strict=True))
+        controller.count(now, nodes, 32, divides=True)
+    return controller
+
+
+def settled_part(controller, *, has_fixed_steps=True):
+    offer = {"whole": 32, "any_part": True, "has_fixed_steps": has_fixed_steps}
+    wanted = controller.part(Offer(part=32, **offer), 200, may_divide=True)
+    assert controller.part(Offer(part=math.ceil(wanted), **offer), 200, may_divide=True) == wanted
+    return wanted
+
+
+@pytest.mark.parametrize("speeds", [(8, 8), (8,) * 4, (8,) * 32, (8, 8, 4, 2), (8, 8, 8, 1)])
+def test_the_run_advances_as_fast_as_the_fastest_script_with_fixed_steps(speeds):
+    controller = measured(speeds)
+    wanted = settled_part(controller)
+    assert wanted >= settled_part(measured(speeds), has_fixed_steps=False)
+    assert controller.divisor == 32 / wanted
+    assert controller.divisor <= controller.gain().weight * sum(speeds) / speeds[0] <= 1.01 * controller.divisor
+
+
+def test_fixed_steps_need_no_larger_parts_on_a_slow_node_or_without_extra_samples():
+    slow = measured((2, 8, 8, 8))
+    assert settled_part(slow) == settled_part(measured((2, 8, 8, 8)), has_fixed_steps=False)
+    assert settled_part(measured((8,) * 4, least_weight=1.0)) == 8
+
+
+def test_the_divisor_of_fixed_steps_warms_up_so_that_the_run_keeps_up_from_its_start(monkeypatch):
+    monkeypatch.setattr("adpsgd_node.core.gain.estimates.DIVIDED_WARM_UP_STEPS", math.inf)
+    divisors = []
+    for done in (0, 0.02, 0.04, 0.06):
+        settled_part(controller := measured((8,) * 4, done=done))
+        assert controller.divisor <= controller.gain().speed_up
+        divisors.append(controller.divisor)
+    assert divisors == pytest.approx([1 + at / 3 * (divisors[-1] - 1) for at in range(4)])
+    assert divisors[-1] > 3
 
 
 def test_steps_stay_whole_where_dividing_saves_no_time():

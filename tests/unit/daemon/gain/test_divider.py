@@ -55,6 +55,18 @@ async def test_the_gain_is_that_of_the_larger_step_while_the_part_changes(monkey
     assert (node.part(), node.meter.controller.divisor) == (8, 1)
 
 
+async def test_steps_around_a_mean_part_change_neither_the_gain_nor_what_is_shown(monkeypatch):
+    monkeypatch.setattr(controller, "warmed_up", lambda *_: 1.0)
+    monkeypatch.setattr(controller, "divisor_that_keeps_up", lambda *_: 3.5)
+    node = FirstOfFour(RunState())
+    node.header.has_fixed_steps = 1
+    node.exchange(1.0)
+    for node.header.own_part in (2, 3):
+        assert (node.part(), node.meter.controller.divisor, node.divider.shown) == (8 / 3.5, 3.5, (2, 8))
+    node.header.own_part = 4
+    assert (node.part(), node.meter.controller.divisor, node.divider.shown) == (8 / 3.5, 2, (4, 8))
+
+
 async def test_a_run_that_began_without_dividing_keeps_the_steps_whole():
     node = FirstOfFour(RunState(begun_ms=1, adascale=Mode.ON))
     node.exchange(1.0)

@@ -1,0 +1,29 @@
+"""A script trains only near the run's progress, and takes larger parts if it gets ahead."""
+
+import math
+
+import pytest
+
+from adpsgd_node.core.loop.pace import Turn, choose_part, choose_turn
+
+
+def test_a_script_that_is_level_trains_and_one_that_is_far_behind_does_not():
+    assert {choose_turn(behind, 4, 0.999) for behind in (-3, 0, 0.9)} == {Turn.REAL}
+    assert choose_turn(6, 4, 0.0) is Turn.DRY
+    assert [choose_turn(behind, 4, 0.0, can_repeat=False) for behind in (6, 21)] == [Turn.REAL, Turn.IDLE]
+
+
+@pytest.mark.parametrize("behind", [1, 3, 5])
+def test_each_step_up_to_the_runs_progress_is_as_likely_to_be_the_real_one(behind):
+    turns = [choose_turn(behind, 4, (draw + 0.5) / 120) for draw in range(120)]
+    assert turns.count(Turn.REAL) == 120 / (behind + 1)
+
+
+def test_the_part_grows_with_a_lead_that_late_news_does_not_explain():
+    parts = [choose_part(2.4, 8, lead, math.inf) for lead in (-3, 2, 4, 6, 100)]
+    assert parts == pytest.approx([2.4, 2.4, 3.6, 4.8, 8])
+
+
+def test_a_lead_is_made_up_for_before_the_scripts_end():
+    assert choose_part(2, 8, 1, 1) > choose_part(2, 8, 1, 10) == 2
+    assert choose_part(2, 8, 6, 10) == 8
