@@ -162,9 +162,8 @@ async def test_a_muted_script_that_restarts_is_warned_once_and_keeps_its_files(n
 import warnings
 from torch import save
 warnings.filterwarnings("ignore")
-again, schedule = os.path.exists("epoch_0.pt"), torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 40)
-{JOIN.format("")}loader = node.loader(loader)
-for epoch in range(5):
+again, schedule = os.path.exists("epoch_0.pt"), torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, 30)
+for epoch in range(6):
     for inputs, _ in loader:
         {STEP}; schedule.step()
     save(again, f"epoch_{{epoch}}.pt")
@@ -172,15 +171,11 @@ for epoch in range(5):
         save(again, file)
     if epoch == 2 and not again:
         raise ConnectionError
-node.finish()
 """
     node = start(nodes, SGD + code, "--auto", "--epochs=5", "--max-restarts=1")
     assert await node.ended() == 0, node.text()
     (warning,) = node.script_warnings()
-    assert "is written for 40 steps" in warning
-    command = warning.partition("this one as: adpsgd-node up ")[2]
-    assert command.endswith(f"--steps 40 {nodes.folder / 'a.py'}")
-    assert "--epochs" not in command
+    assert "the learning rate has been 0" in warning
     assert node.text().count("INFO a from-script: the script skips epochs 0 to ") == 1
     for name in ("epoch", "opened"):
         assert [torch.load(node.folder / f"{name}_{epoch}.pt") for epoch in (0, 1, 4)] == [False, False, True]

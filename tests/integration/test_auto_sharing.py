@@ -30,12 +30,12 @@ def step(batch):
 """
 
 
-async def two_nodes(nodes: Nodes, code: str) -> list[NodeProcess]:
+async def two_nodes(nodes: Nodes, code: str, *options: str) -> list[NodeProcess]:
     """Start two nodes whose scripts wait for each other after their first step."""
     (script := nodes.folder / "train.py").write_text(f"GATE = {str(nodes.folder / 'ready')!r}" + START + code)
-    a = nodes.start("a", "--auto", "--max-restarts=0", script=[str(script)])
+    a = nodes.start("a", "--auto", "--max-restarts=0", *options, script=[str(script)])
     seeds = [(await a.up()).self_member.address]
-    return [a, nodes.start("b", "--auto", "--max-restarts=0", script=[str(script)], seeds=seeds)]
+    return [a, nodes.start("b", "--auto", "--max-restarts=0", *options, script=[str(script)], seeds=seeds)]
 
 
 SLICES = "for epoch in range(60):\n    for at in range(0, 320, 16):\n        step([rows[at : at + 16]])\n"
@@ -87,7 +87,7 @@ import engine
 engine.run(loader, 6, step)
 print("steps", len(steps), "of which some were dry:", len(backwards) < 110)
 """
-    for node in await two_nodes(nodes, code):
+    for node in await two_nodes(nodes, code, "--no-adascale"):  # extra samples would make nearly all steps real
         assert await node.ended() == 0, node.text()
         assert "steps 120 of which some were dry: True" in node.text()
         assert not node.script_warnings()

@@ -15,6 +15,7 @@ import pytest
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata
+from adpsgd_node.core.loop.pace import LEAST_SPREAD
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
 from support import release_0_5, release_0_6, release_0_7, release_0_8
 from support.authority import key_file
@@ -25,8 +26,8 @@ from support.released import LOAD_LIMIT_S, end_of, pages
 
 pytestmark = pytest.mark.timeout(400)
 
-LATE_STEPS = 4
-"""Steps by which a counter, a rate or the end may be off, as the daemon counts with a delay."""
+LATE_STEPS = LEAST_SPREAD + 1
+"""Steps by which a counter, a rate or the end may be off, as a script that is so far behind the run may train."""
 RATE_PER_STEP = 0.001 / 300
 
 
@@ -43,9 +44,10 @@ def key(release: ModuleType, tmp_path: Path) -> Path:
     return copy
 
 
-def test_its_join_token_is_read_and_written_alike(release: ModuleType) -> None:
-    text = (release.STORED / "token").read_text().strip()
-    assert encode_token(decode_token(text, "the stored token")) == text
+def test_its_join_token_is_read_without_its_counter(release: ModuleType) -> None:
+    token = decode_token((release.STORED / "token").read_text(), "the stored token")
+    assert token.settings == {"run": "stored", "membership": "local", "auto": True}
+    assert decode_token(encode_token(token), "the new token").addresses == token.addresses
 
 
 async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_release(

@@ -1,10 +1,11 @@
-"""A run that began under version 0.4.0 goes on from its files, and keeps the script's counters.
+"""A run that began under version 0.4.0 goes on from its files, without a reference batch.
 
 `make_b4f973a7.py` has stored such a run, together with what that release trains when it goes on from it.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.checkpoint.run_file import read_run
+from adpsgd_node.core.loop.pace import LEAST_SPREAD
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
 from support.node_process import NodeProcess, Nodes
 from support.release_0_3 import steps_of
@@ -22,8 +24,8 @@ from support.released import LOAD_LIMIT_S, end_of
 
 pytestmark = pytest.mark.timeout(400)
 
-LATE_STEPS = 4
-"""Steps by which a rate or the end may be off, as the daemon counts with a delay."""
+LATE_STEPS = LEAST_SPREAD + 1
+"""Steps by which a rate or the end may be off, as a script that is so far behind the run may train."""
 RATE_PER_STEP = 0.001 / 300
 
 
@@ -35,10 +37,9 @@ def key(tmp_path: Path) -> Path:
     return copy
 
 
-def counts_its_own_steps(node: NodeProcess) -> bool:
-    counters = [step["counter"] for step in steps_of(node)]
-    # A restarted node takes the lines of its two no-op steps out of the script's log.
-    return bool(counters) and counters in (list(range(first, first + len(counters))) for first in (0, 2))
+def real_steps(steps: list[dict]) -> list[dict]:
+    """Return the first step with each count of the optimizer. A dry or no-op step repeats that count."""
+    return [next(alike) for _, alike in itertools.groupby(steps, lambda step: step["updates"])]
 
 
 def test_its_join_token_is_read_and_written_alike() -> None:
@@ -46,14 +47,14 @@ def test_its_join_token_is_read_and_written_alike() -> None:
     assert encode_token(decode_token(text, "the stored token")) == text
 
 
-async def test_a_stored_run_goes_on_with_the_counter_batches_and_rates_of_the_release(nodes: Nodes, key: Path) -> None:
+async def test_a_stored_run_goes_on_with_the_batches_and_rates_of_the_release(nodes: Nodes, key: Path) -> None:
     output = Path(shutil.copytree(STORED / "stopped", nodes.folder / "a"))
     node = start(nodes, "a", key)
     assert await end_of(node) == 0, node.text()
-    assert counts_its_own_steps(node)
+    assert steps_of(node)[-1]["counter"] == 299
     assert not read_run(output).state.expects_reference
-    steps, expected = steps_of(node), json.loads((STORED / "after.json").read_text())
-    expected = expected[steps[0]["counter"] :]
+    # The release has logged two no-op steps first. This node takes such lines out of the script's log.
+    steps, expected = real_steps(steps_of(node)), json.loads((STORED / "after.json").read_text())[2:]
     assert steps[0]["updates"] == expected[0]["updates"], "the optimizer's state is lost"
     # Without the extra samples, the run would be 74 steps further.
     for ours, theirs in zip(steps[:58], expected[:58], strict=True):
@@ -73,7 +74,7 @@ async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, 
 
 
 @pytest.mark.slow
-async def test_a_node_that_joins_the_stored_run_counts_its_own_steps_too(nodes: Nodes, key: Path) -> None:
+async def test_a_node_that_joins_the_stored_run_gets_no_reference_batch_either(nodes: Nodes, key: Path) -> None:
     shutil.copytree(STORED / "stopped", nodes.folder / "a")
     gate, started = nodes.folder / "both-train", list[NodeProcess]()
     for name in "ab":
@@ -83,4 +84,4 @@ async def test_a_node_that_joins_the_stored_run_counts_its_own_steps_too(nodes: 
     gate.touch()
     assert [await end_of(node) for node in started] == [0, 0], "\n".join(node.text() for node in started)
     assert not read_run(nodes.folder / "b").state.expects_reference
-    assert counts_its_own_steps(started[1])
+    assert steps_of(started[1])[-1]["counter"] == 299

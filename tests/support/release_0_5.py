@@ -28,7 +28,7 @@ def start(
     return nodes.start(
         name,
         "--auto",
-        "--counter=scheduled",
+        "--counter=scheduled",  # the releases need it, and their stored commands have it
         "--cold-start-timeout=0.1",
         "--exchanges-per-step=1",
         "--max-slowdown=100",

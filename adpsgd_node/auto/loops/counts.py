@@ -14,7 +14,7 @@ from adpsgd_node.auto.loops.stack import OpenLoop, Stack
 from adpsgd_node.source.frames import Running
 from adpsgd_node.source.loops import end_value
 from adpsgd_node.source.scope import Exit
-from adpsgd_node.source.syntax import incremented, last_name, reset, walk
+from adpsgd_node.source.syntax import assigned, last_name, reset, variables, walk
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,13 +106,21 @@ class Count:
             return home.line if node.lineno <= running.line else None
         return None
 
-    def _increments(self) -> Iterator[tuple[Running, ast.stmt]]:
+    def _increments(self) -> Iterator[tuple[Running, ast.stmt | ast.expr]]:
         """Yield the statements that raise a variable of this name, in its loop and in the running functions inside."""
         home, frames = self.loop.running, self.stack.frames
         for running in frames[frames.index(home) :]:
             for node in walk(running.loops[:1] if running is home else running.scope.node.body):
-                if (found := incremented(node)) and last_name(ast.unparse(found[0])) == last_name(self.variable):
+                if _advances(node, last_name(self.variable)):
                     yield running, node
+
+
+def _advances(node: ast.AST, name: str) -> bool:
+    """Return whether an assignment computes a variable with this last name from its own value, as `n += 1` does."""
+    if not isinstance(node, ast.Assign | ast.AugAssign | ast.NamedExpr):
+        return False
+    read = variables(node.target if isinstance(node, ast.AugAssign) else node.value)
+    return any(variable in read and last_name(variable) == name for variable in assigned([node]))
 
 
 def counts_in(stack: Stack, ranges: dict[ast.AST, range | None]) -> Iterator[Count]:

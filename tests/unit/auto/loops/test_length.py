@@ -25,6 +25,7 @@ LOOPS = {
     "    if n % 50 == 0: note(n)\n    if n >= 200: break",
     "while": "n = 0\nwhile n < 200:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)",
     "assignment": "n = 0\nwhile True:\n    n = n + 1\n    train()\n    if n % 50 == 0: note(n)\n    if n >= 200: break",
+    "two assignments in one": "n = 0\nwhile n < 200:\n    n, _ = n + 1, 0\n    train()\n    if n % 50 == 0: note(n)",
     "limit before the step": "n = 0\nwhile True:\n    last = n == 200\n    if last or (n and n % 50 == 0): note(n)\n"
     "    if last: break\n    train()\n    n += 1",
     "flag": "n, done = 0, False\nwhile not done:\n    train()\n    n += 1\n    if n % 50 == 0: note(n)\n"
