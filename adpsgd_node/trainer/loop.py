@@ -171,6 +171,8 @@ class Loop:
         self.has_all_iterations = False
         """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
         self.validations = Validations(getattr(ITERATIONS, "evaluations", 0))
+        self.has_fallen_behind = False
+        """Whether the script has been far behind the run since its last real step, and so validates an old model."""
         self.defers_stop = False
         """Whether a node that leaves lets the script end its round first, so that a restart can go on from there."""
         self.stops_alone, self.has_donor = host.stops_alone, restored.has_donor
@@ -589,9 +591,7 @@ class Loop:
     def _note_evaluations(self) -> bool:
         """Return whether the script has validated since its last step, and if so store its data."""
         steps = self.steps
-        has_validated = self.validations.note(
-            getattr(ITERATIONS, "evaluations", 0), step=steps.tried + steps.dry, own_steps=steps.made
-        )
+        has_validated = self.validations.note(getattr(ITERATIONS, "evaluations", 0), step=steps.tried + steps.dry)
         if has_validated and not self.driver.by_framework:
             self.remember()
         return has_validated
@@ -599,8 +599,7 @@ class Loop:
     def _begin_dry_step(self, *, has_validated: bool) -> None:
         steps = self.steps
         steps.begin_dry()
-        # Until the node trains again, each further validation sees the model of the last one.
-        self._catches_up = not steps.made or steps.made == self.validations.own_steps
+        self._catches_up = not steps.made or self.has_fallen_behind
         if self.memory.is_watching or self._catches_up:
             self.memory.before_dry_step(skips=self.skipping or self.run().ended, has_validated=has_validated)
         if self.rates.has_plateau and not steps.detached:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import random
 
-from adpsgd_node.core.loop.pace import Turn, choose_turn
+from adpsgd_node.core.loop.pace import FAR_SPREADS, Turn, choose_turn, spread_of
 from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 
 LONG_CATCH_UP = 1000
 """Dry steps in a row that take so long that other nodes might wait for this node's samples."""
+
+_TURNS = tuple(Turn)
 
 
 class Pacer:
@@ -53,8 +55,11 @@ class Pacer:
             behind = self.behind(position)
             if behind > LONG_CATCH_UP and can_repeat:
                 loop.release_samples()
-            return choose_turn(behind, loop.nodes(), draw, can_repeat=can_repeat)
+            is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
+            return is_far * len(_TURNS) + choose_turn(behind, nodes, draw, can_repeat=can_repeat)
 
-        turn = Turn(loop.on_all_ranks(choose))
+        is_far, number = divmod(loop.on_all_ranks(choose), len(_TURNS))  # one message has both for the other ranks
+        turn = _TURNS[number]
+        loop.has_fallen_behind = turn is not Turn.REAL and (loop.has_fallen_behind or bool(is_far))
         self.remembers = turn is not Turn.REAL or loop.nodes() > 1
         return Turn.IDLE if turn is Turn.DRY and not can_repeat else turn

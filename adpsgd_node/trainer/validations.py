@@ -10,12 +10,10 @@ class Validations:
         self.count = 0
         self.calls = calls
         """The script's calls without gradients up to the last call of `note`."""
-        self.own_steps = -1
-        """The steps that had changed the model at the latest validation; -1 before the first."""
         self._step = -2
         self._usual_calls = 0
 
-    def note(self, calls: int, *, step: int, own_steps: int) -> bool:
+    def note(self, calls: int, *, step: int) -> bool:
         """Return whether a validation has preceded a step. Call it only if there were further calls.
 
         step: counts all steps, dry ones included.
@@ -24,6 +22,5 @@ class Validations:
         has_validated = not follows or new > self._usual_calls
         self._usual_calls = min(new, self._usual_calls) if follows else new
         self.calls, self._step = calls, step
-        if has_validated:
-            self.count, self.own_steps = self.count + 1, own_steps
+        self.count += has_validated
         return has_validated
