@@ -45,12 +45,15 @@ def is_named_for_epochs(variable: ast.expr) -> bool:
     return _EPOCH.fullmatch(ast.unparse(variable)) is not None
 
 
-def end_value(running: Running, way_out: Exit, variable: str, increment: int) -> int | None:
-    """Return the first value at which a counter takes a way out of its loop; None if it never does."""
+def end_value(running: Running, way_out: Exit, variable: str, increment: int, *, untested: int = 0) -> int | None:
+    """Return the first value at which a counter takes a way out of its loop; None if it never does.
+
+    untested: by how much the counter has grown since its last test, so that its present value may be that one.
+    """
     if type(value := running.number(variable)) is not int:
         return None
     formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
-    return first_value(formula.function(formula.constants(running.variables)), value, increment)
+    return first_value(formula.function(formula.constants(running.variables)), value - untested, increment)
 
 
 def first_value(ends: Callable[[int], object], value: int, increment: int) -> int | None:

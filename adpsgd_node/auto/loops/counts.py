@@ -67,9 +67,11 @@ class Count:
         if isinstance(self.limit, range):
             return max(0, (self.limit[-1] - self.value) // growth) if growth * self.limit.step > 0 else None
         sign = 1 if growth > 0 else -1
-        if (end := end_value(self.loop.running, self.limit, self.variable, sign)) is None:
+        is_untested = self._steps_before_test(self.limit)
+        end = end_value(self.loop.running, self.limit, self.variable, sign, untested=growth if is_untested else 0)
+        if end is None:
             return None
-        last = end if self._steps_before_test(self.limit) else end - sign
+        last = end if is_untested else end - sign
         return max(0, (last - self.value) // growth)
 
     @property

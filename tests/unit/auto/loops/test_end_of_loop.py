@@ -225,4 +225,4 @@ def test_the_loop_of_a_library_needs_no_option(counted, tmp_path, loop, target) 
     counted.run(f"import runpy\nrunpy.run_path({str(path)!r})['fit'](loader, train, 3)", samples=40, target=target)
     assert not counted.warnings
     assert counted.steps == pytest.approx(60, abs=3)
-    assert counted.target == (0 if "stop" in loop else 120)
+    assert counted.target == 120
