@@ -123,7 +123,8 @@ class LoopLength:
         # A loop in between may have another length in each round, as one over the epochs of a stage has.
         if not around or any(loop.is_endless or loop.numbers is not None for loop in around[1:]):
             return None
-        counts_batches = self.has_pass_in_each_round and len(stack.loops[-1].numbers or ()) == length
+        inner = stack.loops[-1].numbers or range(0)  # it may have a round for each batch, or for each step
+        counts_batches = self.has_pass_in_each_round and length in (len(inner), inner.stop - inner.start)
         is_direct = not around[1:] and (self.depth is not None or counts_batches)
         ends = []
         for count in (count for count in counts_in(stack, self._ranges) if count.is_of_outermost_loop):
