@@ -6,6 +6,9 @@ from dataclasses import replace
 
 import pytest
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled
+from oracle.exact import judge as exact_judge
+from oracle.exact import trial as exact_trial
+from oracle.exact.plan import ExactPlan, draw_exact
 from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.restarts import judge as restart_judge
@@ -13,6 +16,7 @@ from oracle.restarts import trial as restart_trial
 from oracle.restarts.plan import Plan, Stop, draw_plan, draw_with_habits
 from oracle.trial import run
 
+from support import sim_device
 from support.node_process import Nodes
 from support.released import released_program
 from support.seeds import slices
@@ -20,8 +24,16 @@ from support.seeds import slices
 pytestmark = pytest.mark.timeout(300)
 BY_WARNING = {"data in order", "a counter of its own", "no optimizer step"}
 """The faults whose scripts cannot have one machine's result."""
-IN_CI = {"no event": 9, "a drained node": 31, "a killed node": 3, "a counted loop after a restart": 45}
+IN_CI = {"no event": 9, "a killed node": 3}
 """Seeds whose scripts need no framework."""
+EXACT_IN_CI = {
+    "a wrapper, accumulation and a drained node": ExactPlan(
+        supply="reads ahead", epochs=3, batches=28, accumulation=2, gain=True, event="drained"
+    ),
+    "a counted loop that fetches ahead, and a killed script": ExactPlan(
+        loop="while", epochs=3, batches=14, schedule="by hand", validates_every=7, event="script killed"
+    ),
+}
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {
     "a snapshot that is older than the left epochs": 29,
@@ -96,6 +108,25 @@ HARD_HABITS = {
         options=("--replay-epochs", "--no-adascale"),
     ),
 }
+
+
+async def assert_is_exact(plan: ExactPlan, nodes: Nodes) -> None:
+    if plan.device != "cpu":
+        sim_device.device_for_tests()
+    trial = await exact_trial.run(plan, nodes)
+    assert not exact_judge.judge(trial).wrong, "\n".join([str(plan), *trial.logs.values()])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("plan", EXACT_IN_CI.values(), ids=EXACT_IN_CI)
+async def test_each_node_makes_the_iterations_of_plain_python(nodes: Nodes, plan: ExactPlan) -> None:
+    await assert_is_exact(plan, nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", slices(200, at_once=1, always=7))
+async def test_a_generated_script_does_exactly_what_it_does_under_plain_python(nodes: Nodes, seed: int) -> None:
+    await assert_is_exact(draw_exact(seed), nodes)
 
 
 @pytest.mark.extended

@@ -16,7 +16,6 @@ optimizer, STEPS = adam(model), EPOCHS * (SIZE // BATCH // ACCUMULATION)
 def set_rate(step):
     optimizer.param_groups[0]["lr"] = RATE * max(0, 1 - step / STEPS)
 def learn(batch):
-    time.sleep(0.3 * os.path.exists(f"{{folder}}/{{name}}.slow"))
     loss_of(model, *batch).backward()
 def update():
     optimizer.step()
@@ -165,5 +164,5 @@ def _loop(habits: Habits) -> str:
 
 def options(habits: Habits) -> list[str]:
     """Return the options that the manual gives for this script."""
-    reader, index = map(new_name if "renamed" in habits.spelling else str, ("reader", "index"))
-    return [f"--batches={reader}"] * (habits.sampler == "reader") + [f"--counter={index}"] * (habits.counter == "index")
+    reader = new_name("reader") if "renamed" in habits.spelling else "reader"
+    return [f"--batches={reader}"] * (habits.sampler == "reader")

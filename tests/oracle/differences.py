@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import accumulate, groupby, pairwise
 
-from oracle.counted import SINGLE
 from oracle.habits import FRAMEWORKS
 from oracle.keeping import lost_work
 from oracle.script import BATCH, RATE, REPEATS, VALIDATION
@@ -42,7 +42,7 @@ def differences(trial: Trial, refused: Collection[str] = ()) -> list[Difference]
     ends = {name: [note for note in trial.nodes[name] if note["kind"] != "end"] for name in refused}
     trial = replace(trial, nodes=trial.nodes | ends)
     checks = (_agreement, _amount, _sharing, _samples, _order, _rates, _passes, _random_numbers)
-    checks += (_data, _buffers, _reports, _counter, _division)
+    checks += (_data, _buffers, _reports, _counter, _division, _own_steps)
     return [difference for check in checks for difference in check(trial)]
 
 
@@ -216,6 +216,27 @@ def _rates(trial: Trial) -> Iterator[Difference]:
     yield from _other_rates(trial, expected)
 
 
+def _own_steps(trial: Trial) -> Iterator[Difference]:
+    """Yield whether an unchanged script lacks a step of one machine, or has another learning rate in one of them.
+
+    After a restart, these are the last steps; `exact` also follows a script through all its starts.
+    """
+    habits, expected = trial.habits, [step["rate"] for step in _of(trial.alone, "step")]
+    depends_on_loss = habits.overflows or habits.ends == "early" or "plateau" in habits.schedule
+    if habits.joins != "auto" or depends_on_loss:
+        return
+    for name, notes in trial.nodes.items():
+        rates = [step["rate"] for step in _of(_last_start(notes), "step")]
+        is_restarted = len(_of(notes, "start")) > habits.ranks
+        due = expected[-len(rates) :] if is_restarted and rates else expected
+        if not _of(notes, "end") or (is_restarted and not rates):
+            continue
+        if len(rates) != len(due):
+            yield "own steps", f"{name} has made {len(rates)}, one machine {len(due)}"
+        elif odd := [at for at, rate in enumerate(rates) if not math.isclose(rate, due[at], abs_tol=1e-12)]:
+            yield "own steps", f"{name} has the rate {rates[odd[0]]:.3g} for {due[odd[0]]:.3g} ({len(odd)} steps)"
+
+
 def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
     rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
     window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
@@ -299,12 +320,9 @@ def _counter(trial: Trial) -> Iterator[Difference]:
             continue
         awaited = _of(notes, "awaited")
         seen = [note["step"] for note in awaited]
-        # A late node leaves out the periodic values before the latest one, and skipped epochs have no last batch.
-        began = next((at for at, note in enumerate(notes) if note["kind"] == "step" and note["changed"]), len(notes))
-        first = min((note["step"] for note in _of(notes[began:], "awaited")), default=expected[-1])
-        is_late = habits.event not in ("none", "slow") and (name == "b" or habits.event == "all stopped")
-        due = [step for step in expected if step >= first or step == SINGLE or not is_late]
-        if seen != sorted(set(seen)) or not set(due) <= set(seen) <= set(expected):
+        # A restart goes on behind the values that its node has been through, or repeats them.
+        earlier = {note["step"] for note in _of(all_notes, "awaited")}
+        if seen != expected[len(expected) - len(seen) :] or earlier != set(expected) or not seen:
             yield "counter", f"{name} has had {seen}, one machine {expected}"
         elif awaited[-1]["weights"] != _of(notes, "end")[-1]["weights"]:
             yield "counter", f"what {name} has saved at its last step is not its final model"
@@ -381,7 +399,9 @@ def _reports(trial: Trial) -> Iterator[Difference]:
             elif note["kind"] == "saved" and note["epoch"] in replaced and not has_trained:
                 overwritten.append(note["epoch"])
         # A script that trains only one epoch has no second one, by which it would have to be warned.
-        if len(shown) > 1 and min(shown) < 0.9:
+        if trial.habits.joins == "auto" and set(shown) - {1.0}:
+            yield "mean", f"{name} has shown the means {shown} for 1"
+        elif len(shown) > 1 and min(shown) < 0.9:
             yield "mean", f"{name} has shown a mean of {min(shown):.2f} for 1"
         if overwritten:
             yield "files", f"{name} has overwritten those of the epochs {overwritten}"

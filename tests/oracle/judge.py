@@ -44,9 +44,15 @@ CAVEATS = (
     Caveat(
         "has ended its loop", lambda habits: habits.ends == "early" and habits.event != "none", lambda _: {"epochs"}
     ),
-    Caveat("is set by hand|rates differ", lambda habits: habits.schedule == "hand by step", lambda _: {"rate"}),
     Caveat(
-        "at which epoch", lambda habits: habits.resumes, lambda habits: {"rate"} if habits.schedule == "hand" else set()
+        "is set by hand|rates differ",
+        lambda habits: habits.schedule == "hand by step" and habits.joins != "auto",
+        lambda _: {"rate"},
+    ),
+    Caveat(
+        "at which epoch",
+        lambda habits: habits.resumes,
+        lambda habits: {"rate"} if habits.schedule == "hand" and habits.joins != "auto" else set(),
     ),
     Caveat(
         r"same batches|of its target|optimizer\.step\(\)(?!`)",
@@ -66,7 +72,7 @@ CAVEATS = (
     ),
     # A late, slow or restarted node skips epochs that the other has trained. The warning excuses no difference.
     Caveat("this node has missed epoch", lambda habits: habits.keeps and habits.event != "none", lambda _: set()),
-    Caveat("--steps", lambda habits: habits.ends == "count", lambda _: _AMOUNTS),
+    Caveat("--steps", lambda habits: habits.ends == "count" and habits.joins != "auto", lambda _: _AMOUNTS),
     # The script averages only one tensor of its copy, so the node cannot follow that average, and rightly says so.
     Caveat("moving average .* may lag", lambda habits: habits.second == "ema", lambda _: set()),
     # If more training follows a loop, only an option can tell the nodes in advance which epoch is the last.
@@ -77,12 +83,10 @@ CAVEATS = (
         ),
         lambda _: {"last file"},
     ),
-    # To cause its overflows, the script multiplies its loss by a factor that depends on its own count of steps.
-    Caveat("computes a part of its loss from", lambda habits: bool(habits.overflows), lambda _: set()),
     Caveat("second model", lambda habits: habits.second == "stage", lambda _: {"second model"}),
     Caveat(
         r"len\(loader\)",
-        lambda habits: (habits.mean_by_len and habits.joins != "auto") or habits.loop == "by len",
+        lambda habits: (habits.mean_by_len or habits.loop == "by len") and habits.joins != "auto",
         lambda habits: _AMOUNTS if habits.loop == "by len" else {"mean"},
     ),
     Caveat(

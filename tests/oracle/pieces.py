@@ -92,6 +92,22 @@ def adam(model):
     return torch.optim.AdamW([{"params": model.parameters(), "noted": True}], lr=RATE, fused=True)
 """
 
+WORKS_WHEN_REAL = """
+works_after_step, WORKS_AFTER_STEP = WORKS_AFTER_STEP, False
+def work(rows):
+    taken.extend(rows.tolist())
+    time.sleep(pause * (not works_after_step) + 0.3 * (SLOWS_DOWN and os.path.exists(f"{folder}/{name}.slow")))
+def loss_of(model, inputs, targets, rows):
+    loss = nn.functional.mse_loss(model(inputs), targets)
+    loss.register_hook(lambda _: work(rows))
+    return loss
+def work_after_step(optimizer, *_):
+    if works_after_step and optimizer.param_groups[0].get("noted") and updates(optimizer) > before["updates"]:
+        time.sleep(pause * ACCUMULATION)
+torch.optim.optimizer.register_optimizer_step_post_hook(work_after_step)
+"""
+"""Keeps the simulated compute and the notes of rows out of dry iterations, which have no backward pass."""
+
 WAITS_AFTER_KILL = """
 without_waiting, batches_after_kill = loss_of, []
 def loss_of(*given):
@@ -150,11 +166,14 @@ watched.register_hook(lambda gradient: computed.append(gradient.double()))
 def watched_backward(*given, **named):
     before = 0 if watched.grad is None else watched.grad.double()
     unwatched_backward(*given, **named)
+    if not computed:
+        return
     gradient = computed.pop()
     shares[-1] *= round((((watched.grad - before) * gradient).sum() / gradient.square().sum()).item(), 5)
 torch.Tensor.backward = watched_backward
 def note_shares(*_):
-    note("shares", shares=shares[:])
+    if shares:
+        note("shares", shares=shares[:])
     shares.clear()
 torch.optim.optimizer.register_optimizer_step_post_hook(note_shares)
 """

@@ -204,10 +204,11 @@ def source(habits: Habits, *, alone: bool = False, waits: bool = False) -> str:
 
 def files(habits: Habits, *, alone: bool = False, waits: bool = False) -> dict[str, str]:
     """Like `source`, but return the script in its spelling, as files by their names."""
-    return respell(*_parts(habits, alone=alone, waits=waits), habits.spelling)
+    has_dry_steps = not alone and habits.joins in ("auto", "callback")
+    return respell(*_parts(habits, alone=alone, waits=waits, has_dry_steps=has_dry_steps), habits.spelling)
 
 
-def _parts(habits: Habits, *, alone: bool, waits: bool) -> tuple[str, str]:
+def _parts(habits: Habits, *, alone: bool, waits: bool, has_dry_steps: bool = False) -> tuple[str, str]:
     """Return the script's definitions, and its training."""
     values = {
         "SIZE": habits.size,
@@ -227,6 +228,8 @@ def _parts(habits: Habits, *, alone: bool, waits: bool) -> tuple[str, str]:
     chosen = (habits.sampler * (not habits.counter), habits.schedule, habits.wrapper, habits.second, habits.data)
     defined = "".join(pieces.DEFINITIONS.get(name, "") for name in chosen).replace("REPEATS", str(REPEATS))
     defined += pieces.REENTRANT * habits.reentrant + pieces.FUSED * (habits.overflows == "fused")
+    slows_down = habits.event_at != EVENT_AT or bool(habits.counter)
+    defined += pieces.WORKS_WHEN_REAL.replace("SLOWS_DOWN", str(slows_down)) * has_dry_steps
     defined += pieces.WAITS_AFTER_KILL * waits + pieces.NOTES_SHARES * habits.divides
     if habits.keeps:
         defined += keeping.DEFINITIONS + (keeping.IN_OBJECT if habits.counter else keeping.VARIABLES)
@@ -341,7 +344,8 @@ def _plain(habits: Habits, joins: str) -> list[str]:
 def _batch(habits: Habits) -> list[str]:
     """Return the lines that train on `batch`, which is number `index` of its pass."""
     lines = ['optimizer.param_groups[0]["lr"] = RATE * max(0, 1 - step / STEPS)'] * (habits.schedule == "hand by step")
-    lines += ['time.sleep(0.3 * os.path.exists(f"{folder}/{name}.slow"))'] * (habits.event_at != EVENT_AT)
+    if habits.event_at != EVENT_AT and habits.joins != "auto":  # else see `WORKS_WHEN_REAL`
+        lines += ['time.sleep(0.3 * os.path.exists(f"{folder}/{name}.slow"))']
     lines += [f"loss = loss_of({'recomputed' if habits.reentrant else 'net'}, *batch)"]
     lines += ["loss = weighted(loss)"] * (habits.second == "loss weight")
     lines += ["total += 1.0"] * habits.mean_by_len  # in place of the loss, so that the true mean is known

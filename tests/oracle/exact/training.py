@@ -68,10 +68,10 @@ def _updates(notes: Notes, name: str, rank: int, start: int) -> Iterator[Update]
 def _wrong_backwards(trial: Trial, notes: Notes) -> Iterator[str]:
     """Yield the real backward passes on a copy, or on other rows than those of the script's batch.
 
-    Without a loader, a script that draws ahead trains on the batch that it has drawn in its last real iteration. Dry
-    iterations in between have had that batch, too, so it is a copy only if it has had a backward pass.
+    Without a loader, a batch may come to a dry iteration first, as when the script draws ahead. Such a batch is a copy
+    only once it has had a backward pass.
     """
-    uses = "backward" if (trial.plan.supply, trial.plan.loop) == ("random", "while") else "iteration"
+    uses = "backward" if trial.plan.supply == "random" else "iteration"
     serials, iteration = Counter[int](), {}
     for note in notes:
         iteration = note if note["kind"] == "iteration" else iteration

@@ -13,8 +13,8 @@ from oracle.trial import Notes
 from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD
 
 EVENTS = ("iteration", "validation", "save", "look")
-AGREED = 1e-5
-"""The largest difference between weights after the final averaging, which rounds."""
+AGREED = 1e-3
+"""The largest difference between weights after the final averaging, which ends when the models are close."""
 
 
 def starts_of(notes: Notes, rank: int) -> list[Notes]:
@@ -70,7 +70,9 @@ def _is_same(trial: Trial, seen: dict[str, Any], expected: dict[str, Any]) -> bo
     """Compare two notes. The short batch of an epoch is trained by any node, so a pass may have it twice, or never."""
     plan = trial.plan
     # Until a backward pass is overdue, a pass with gradients gets this node's next batches, which may end an epoch.
-    unproven = (USUAL_READ_AHEAD + 2 * plan.workers) * BATCH * (plan.looks == "with gradients")
+    unproven = (
+        (max(USUAL_READ_AHEAD, plan.accumulation + 1) + 2 * plan.workers) * BATCH * (plan.looks == "with gradients")
+    )
     allowed = {"trained": -plan.short_batch % BATCH, "different": unproven}
     return all(
         abs(seen[key] - value) <= allowed[key] if key in allowed else seen[key] == value

@@ -70,6 +70,8 @@ def _wrong_noise(plan: Plan, notes: Notes) -> Iterator[str]:
     for first, second in itertools.pairwise(relevant):
         if "noise" not in first or "noise" not in second:
             continue
+        if second["point"] == "no-op" and second["noise"] == first["noise"]:  # a dry iteration has had a copy
+            continue
         if second["noise"] != (first["noise"] + NOISES[plan.noise].stride) % NOISE_BATCHES:
             yield f"batch {second['noise']} follows batch {first['noise']} in epoch {second['epoch']}"
             return

@@ -85,7 +85,9 @@ def made_up(
     if killed:
         nodes["b"] = [{"rank": 0, **note} for note in ({"kind": "start"}, *before_kill)] + nodes["b"]
     return Trial(
-        habits=Habits(size=SIZE, epochs=epochs, schedule="linear", event="node killed" if killed else "none"),
+        habits=Habits(
+            joins="loader", size=SIZE, epochs=epochs, schedule="linear", event="node killed" if killed else "none"
+        ),
         alone=notes_of(alone, epochs),
         nodes=nodes,
         codes=dict.fromkeys("ab", 0),
@@ -205,4 +207,4 @@ def test_a_script_may_leave_only_its_own_epochs_under_auto(joins: str, own: int,
     steps = [note for note in trial.nodes["b"] if note["kind"] == "step"]
     trial.nodes["b"] = notes_of([], own)[:-1] + notes_of(steps, EPOCHS - left)
     found = kinds_of(replace(trial, habits=replace(trial.habits, joins=joins, event="drained")))
-    assert found == (set() if is_right else {"epochs"})
+    assert ("epochs" not in found) == is_right

@@ -32,7 +32,7 @@ def notes_of(part: int, parts: int, *, epochs: int = EPOCHS, rate: float = 0.01)
 
 def trial_of(log: str = "", *, epochs: int = EPOCHS, rate: float = 0.01, code: int = 0, **habits: object) -> Trial:
     return Trial(
-        habits=Habits(size=SIZE, epochs=EPOCHS, **habits),
+        habits=Habits(size=SIZE, epochs=EPOCHS, **{"joins": "loader"} | habits),
         alone=notes_of(0, 1),
         nodes={name: notes_of(part, 2, epochs=epochs, rate=rate) for part, name in enumerate("ab")},
         codes=dict.fromkeys("ab", code),
@@ -60,6 +60,11 @@ def test_nodes_that_share_the_steps_of_one_machine_agree() -> None:
 )
 def test_a_warning_counts_only_if_it_is_allowed_and_names_the_habit(ends: str, log: str, outcome: str) -> None:
     assert judge(trial_of(log, rate=0.0, ends=ends)).outcome == outcome
+
+
+def test_an_unchanged_script_must_make_all_steps_of_one_machine_and_no_warning_excuses_it() -> None:
+    trial = trial_of("RuntimeWarning: give the nodes --steps 60", joins="auto", ends="count")
+    assert "own steps: a has made 30, one machine 60" in judge(trial).wrong
 
 
 def test_a_warning_of_a_habit_that_the_script_does_not_have_is_wrong() -> None:
