@@ -602,7 +602,7 @@ class Loop:
         self._catches_up = not steps.made or self.has_fallen_behind
         if self.memory.is_watching or self._catches_up:
             self.memory.before_dry_step(skips=self.skipping or self.run().ended, has_validated=has_validated)
-        if self.rates.has_plateau and not steps.detached:
+        if (self.rates.has_plateau or not steps.made) and not steps.detached:
             self.rates.before_own_step(first_of_pass=False, skipping=self.skipping)
 
     def _hold_weights(self) -> None:

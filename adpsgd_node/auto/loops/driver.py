@@ -73,6 +73,7 @@ class PlainDriver(EpochDriver):
         self._last_pass: Pass | None = None
         self._pass_read: tuple[int, float] = (0, 0.0)
         """The number of the last pass that was read, and the position at its start."""
+        self._first_pass_read = 0
         self._has_ended_step = self._has_left_epochs = self._has_warned = False
         self._may_have_resumed = True
         self._vote = StopVote(loop, lambda: self._whole_training)
@@ -214,7 +215,9 @@ class PlainDriver(EpochDriver):
         if self.has_left_loop:
             return
         passes = loop.passes.trained - self._pass_read[0]
-        reads_pass = begins_pass and (not self._pass_read[0] or passes >= loop.passes.trained // 2)
+        # The end may show only in the second pass of this start, however many epochs a restart has left before.
+        is_second = passes == 1 and self._pass_read[0] == self._first_pass_read
+        reads_pass = begins_pass and (not self._pass_read[0] or is_second or passes >= loop.passes.trained // 2)
         if self._loops is not None and not (self._loops.searches or is_due or reads_pass):
             return
         stack = Stack()
@@ -280,6 +283,8 @@ class PlainDriver(EpochDriver):
         loop, began = self.loop, self._position.pass_began
         earlier, earlier_began = self._pass_read
         self._pass_read = loop.passes.trained, began
+        if not earlier:
+            self._first_pass_read = loop.passes.trained
         left = loops.read_pass(stack, loop.passes.trained, length)
         # A script may leave each pass early. Its own checkpoint shows how long its loop was before a restart.
         each = (began - earlier_began) / (loop.passes.trained - earlier) if earlier else size / loop.steps.scale
