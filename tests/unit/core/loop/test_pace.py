@@ -27,3 +27,7 @@ def test_the_part_grows_with_a_lead_that_late_news_does_not_explain():
 def test_a_lead_is_made_up_for_before_the_scripts_end():
     assert choose_part(2, 8, 1, 1) > choose_part(2, 8, 1, 10) == 2
     assert choose_part(2, 8, 6, 10) == 8
+
+
+def test_a_node_that_trains_alone_first_gets_level_with_the_run():
+    assert [choose_turn(1, 1, 0.0, can_repeat=can_repeat) for can_repeat in (True, False)] == [Turn.DRY, Turn.IDLE]
