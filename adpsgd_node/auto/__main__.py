@@ -27,7 +27,7 @@ from importlib.machinery import SourceFileLoader, SourcelessFileLoader
 from os import get_terminal_size
 from types import CodeType, ModuleType
 
-from adpsgd_node.auto import batch_reader, children
+from adpsgd_node.auto import children
 from adpsgd_node.auto.after_import import AfterImport
 from adpsgd_node.auto.libraries import LIBRARIES, patch_library
 from adpsgd_node.auto.loops import rewriting
@@ -75,10 +75,6 @@ def main() -> None:
         else:
             _run_file(sys.argv[0], rewrites=follows)
     except BaseException as error:
-        if batch_reader.has_run_dry(error):
-            batch_reader.READERS.end_run()
-            _end(None)
-            return
         if (wording := sys.modules.get("adpsgd_node.trainer.reporting.unchanged_script")) is not None:
             wording.reword_error(error)
         _end(error)

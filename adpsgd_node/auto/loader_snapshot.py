@@ -44,7 +44,7 @@ def snapshot_of(loader: DataLoader[Any]) -> DataLoader[Any]:
     # The copy has the node's sampler, and the persistent workers.
     kept = (*_OF_ORDER, "_iterator", _SNAPSHOT)
     vars(snapshot.copy).update({name: value for name, value in fields.items() if name not in kept})
-    return snapshot.copy  # type: ignore[no-any-return]
+    return snapshot.copy
 
 
 def script_loader(loader: Any) -> Any:

@@ -60,6 +60,7 @@ from adpsgd_node.auto.training_pass import enclosing_pass, zipped_with
 from adpsgd_node.auto.trainings import Trainings
 from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.source import syntax
@@ -106,6 +107,8 @@ class ScriptWatch:
         """The passes that have yielded a batch before the script joined, ordered by the time of their latest batch."""
         self._latest: tuple[DataLoader[Any], Iterate, int] | None = None
         """The `loader`, `iterate` and `handed` of the last of `_passes`, as the script may drop that iterator."""
+        self._has_read_all = False
+        """Whether that pass has yielded all its batches, outside any loop of the script."""
         self._node: Node | None = None
         self._finished = False
         self._data: Any = None
@@ -262,6 +265,7 @@ class ScriptWatch:
         """Note that a pass has yielded a batch before the script joined."""
         self._passes = [one for one in self._passes if one() not in (None, early)] + [weakref.ref(early)]
         self._latest = early.loader, early.iterate, early.handed
+        self._has_read_all = not early.around and USUAL_READ_AHEAD < early.handed == length_of(early.loader)
 
     @property
     def _waits(self) -> bool:
@@ -331,6 +335,8 @@ class ScriptWatch:
 
     def _after_backward(self, losses: Any) -> None:
         """Join if this was the first backward pass on a loader's batch, and an optimizer exists."""
+        if self._has_read_all and not any(reference() for reference in self._passes):
+            self._latest = None  # the script takes its batches elsewhere, as after `batches = list(loader)`
         if self._waits and self._latest is not None and live_optimizers():
             with torch.enable_grad():  # the script may call backward() under no_grad, where no pass is a training pass
                 self._join()
@@ -370,7 +376,7 @@ class ScriptWatch:
         loop.listener = self
         self._driver = loop.drive_by(PlainDriver(loop, has_loader=loader is not None))
         before_load(self._node, lambda: self._report(self._loss.read()))
-        READERS.joined(self._node, lambda: self._finish(FinishReason.NO_BATCHES), has_loader=loader is not None)
+        READERS.joined(loop, has_loader=loader is not None)
         return loop
 
     def _drive(self, reading: Reading) -> None:

@@ -1,10 +1,9 @@
-"""Recognize the ways in which a script's source reads its next batch, for `--batches` and for the advice to use it."""
+"""Recognize the ways in which a script's source reads its next batch, for `--batches`."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
 
 from adpsgd_node.source.syntax import called_name
 
@@ -15,7 +14,6 @@ _READS = re.compile(
 """Names of methods that return the next batch, unlike `reset`, `state_dict` or `get_batch_size`."""
 _PASS_ON = ("enumerate", "iter", "tqdm", "islice", "cycle", "track")
 """Functions that yield the items of their first argument."""
-_FOR_EVALUATION = re.compile("(?<![a-z])(e?val(?!ue)|test)", re.IGNORECASE)
 
 
 def is_variable(node: ast.AST) -> bool:
@@ -43,30 +41,5 @@ def iterated(node: ast.expr) -> ast.expr:
     return iterated(node.args[0]) if called_name(node) in _PASS_ON else node
 
 
-def likely_reader(scope: ast.AST, line: int) -> str:
-    """Return the variable from which the loops around a line seem to read their batches; empty if there is none."""
-    names = (ast.unparse(one) for one in _readers(scope, line) if is_variable(one))
-    return next((name for name in names if not _FOR_EVALUATION.search(name)), "")
-
-
-def _readers(scope: ast.AST, line: int) -> Iterator[ast.expr]:
-    """Yield what may be the reader of the loops around a line, the most likely first."""
-    loops = [one for one in ast.walk(scope) if isinstance(one, ast.For | ast.While)]
-    loops = [loop for loop in reversed(loops) if loop.lineno <= line <= (loop.end_lineno or 0)]
-    calls = [one for loop in loops for one in ast.walk(loop) if isinstance(one, ast.Call)]
-    yield from (reader for call in calls if "next" in called_name(call) and (reader := reader_of(call)))
-    yield from (
-        call.func for call in calls if called_name(call).endswith("batch") and _READS.fullmatch(called_name(call))
-    )
-    for loop in loops:
-        if isinstance(loop, ast.For):
-            source = iterated(loop.iter)
-            yield source.func if isinstance(source, ast.Call) and not _counts(source) and not _zips(source) else source
-
-
 def _counts(call: ast.Call) -> bool:
     return called_name(call) in ("range", "trange", "count")
-
-
-def _zips(call: ast.Call) -> bool:
-    return called_name(call) == "zip"

@@ -33,6 +33,7 @@ from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.shard import Shard, samples_in
+from adpsgd_node.trainer.data.stream_position import RowCount
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
@@ -254,6 +255,10 @@ class AssignedLoader:
         for name, value in replaced.items():
             changed.callback(object.__setattr__, loader, name, getattr(loader, name))
             object.__setattr__(loader, name, value)
+
+    def row_count(self) -> RowCount | None:
+        """Return what has been read of the loader's stream; None if no pass over it has been shared."""
+        return None if self._shard is None else self._shard.row_count()
 
     def samples_in(self, batch: Any) -> int:
         """Return the number of samples in a batch of a stream, multiplied by the number of ranks.

@@ -316,7 +316,7 @@ class Loop:
         return Shard(stream, self.stream_position(), batch_size)
 
     def stream_position(self) -> SharedStreamPosition:
-        """Return what tells the readers of streams, and that of `--batches`, which rows are this node's."""
+        """Return what tells the readers of streams which rows are this node's."""
         host = self.host
         self._position = self._position or SharedStreamPosition(
             host.source.place,
@@ -642,7 +642,7 @@ class Loop:
         if is_first:
             self._after_first_step(from_pass=batches is not None)
         elif self._first_batches is not None:
-            self._first_batches.after_step(schedule_lags=self.rates.counts_own_steps)
+            self._first_batches.after_step()
         elif not batches or self._stray_batches is not None:
             self._compare_stray_batches(has_new_batch=bool(batches))
         if not self.rank.index and (is_first or self.own_batch.counts_rows):
@@ -903,7 +903,9 @@ class Loop:
             seed_all(own_seed(self.new_seed(), self.host.header.step))
         if not from_pass and (self._position is None or is_unchanged()):
             seed = seed_of(self.host.seed, self.progress().samples)
-            self._first_batches = ChosenBatches(self.training.model, self.host.header, self.rank.index, seed)
+            self._first_batches = ChosenBatches(
+                self.training.model, self.host.header, self.rank.index, seed, by_framework=self.driver.by_framework
+            )
         counted = from_pass or self.training.batch_size_given or self.steps.set_by_script is not None
         counted = counted or self.driver.counts_steps or self.host.target_steps > 0 or self.steps.batch_size > 0
         if not counted and self.run().target:

@@ -1,34 +1,25 @@
 """Seed, save and restore the global random number generators of torch, numpy and Python.
 
 All nodes run the same script, often with the same seed. With these functions, each node and rank gets random numbers of
-its own whatever seed the script has set, and continues them after a restart. `seed_own_generators` also seeds those
-that a script has made itself.
+its own whatever seed the script has set, and continues them after a restart. For those that a script has made
+itself, see `own_generators`.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gc
 import hashlib
 import random
 import sysconfig
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
 
-from adpsgd_node.source.frames import frames, is_of_script, local_variables
 from adpsgd_node.trainer.seeds import seed_of
 
-MAX_SEARCHED = 100_000
-"""Most objects among which a script's own generators are looked for, those nearest to its variables first."""
-MAX_ITEMS = 1000
-"""A container with more items is taken for data, and is not searched."""
 _PACKAGE = f"{Path(__file__).parents[1]}/"
 
 
@@ -102,65 +93,6 @@ def seeded(seed: int, *, gpus: bool = False) -> Iterator[None]:
         yield
     finally:
         set_random_states(before)
-
-
-def seed_own_generators(seed: int) -> None:
-    """Seed the generators that the script has made itself, and can reach from its variables.
-
-    Each new seed depends on `seed` and on the generator's present state. So generators that were equal stay equal, as
-    two that pick the inputs and the labels of a batch, or those of two ranks.
-    """
-    generators = list(_own_generators())
-    seeds = [seed_of(seed, hashlib.blake2b(repr(_state_of(one)).encode()).hexdigest()) for one in generators]
-    for generator, own in zip(generators, seeds, strict=True):
-        if isinstance(generator, torch.Generator):
-            generator.manual_seed(own)
-        elif isinstance(generator, random.Random):
-            generator.seed(own)
-        else:
-            generator.state = type(generator)(own).state
-
-
-def _state_of(generator: Any) -> object:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().tolist()
-    return generator.getstate() if isinstance(generator, random.Random) else generator.state
-
-
-def _own_generators() -> Iterator[Any]:
-    """Yield the generators near the script's variables, except the global ones. For numpy, yield the bit generators."""
-    queue: deque[Any] = deque()
-    for frame in filter(is_of_script, frames()):
-        queue += local_variables(frame).values()
-        queue += () if is_installed(frame.f_code.co_filename) else frame.f_globals.values()
-    seen = {id(random._inst), id(np.random.mtrand._rand), id(torch.default_generator)}
-    while queue and len(seen) < MAX_SEARCHED:
-        if id(thing := queue.popleft()) in seen:
-            continue
-        seen.add(id(thing))
-        kind = type(thing)  # unlike `isinstance`, this runs no code of a proxy
-        if issubclass(kind, np.random.Generator | np.random.RandomState):
-            queue.appendleft(thing._bit_generator)
-        elif issubclass(kind, torch.Generator | random.Random | np.random.BitGenerator):
-            yield from () if issubclass(kind, random.SystemRandom) else (thing,)
-        else:
-            queue += _parts_of(thing)
-
-
-def _parts_of(thing: Any) -> Iterable[Any]:
-    """Return the objects inside one of the script in which to look for generators."""
-    kind = type(thing)
-    if issubclass(kind, ModuleType):
-        file = vars(thing).get("__file__")
-        return vars(thing).values() if file and not is_installed(file) else ()
-    if kind is FunctionType:
-        own = () if is_installed(thing.__code__.co_filename) else thing.__globals__.values()
-        return (*own, *(thing.__closure__ or ()), *(thing.__defaults__ or ()))
-    if issubclass(kind, type):
-        return [one for one in vars(thing).values() if type(one) is not FunctionType or thing.__module__ == "__main__"]
-    if issubclass(kind, torch.Tensor | DataLoader | FrameType) or str(kind.__module__).startswith("adpsgd_node."):
-        return ()
-    return gc.get_referents(thing) if kind not in (list, tuple, dict, set) or len(thing) <= MAX_ITEMS else ()
 
 
 def is_installed(file: str) -> bool:

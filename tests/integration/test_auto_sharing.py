@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from support.node_process import NodeProcess, Nodes
@@ -25,8 +27,11 @@ def step(batch):
     optimizer.step()
     steps.append(None)
     if len(steps) == 1:
-        os.close(os.open(f"{GATE}-{os.getpid()}", os.O_CREAT))
-        while len(glob.glob(f"{GATE}-*")) < 2: time.sleep(0.02)
+        meet()
+
+def meet():
+    os.close(os.open(f"{GATE}-{os.getpid()}", os.O_CREAT))
+    while len(glob.glob(f"{GATE}-*")) < 2: time.sleep(0.02)
 """
 
 
@@ -40,7 +45,6 @@ async def two_nodes(nodes: Nodes, code: str, *options: str) -> list[NodeProcess]
 
 SLICES = "for epoch in range(60):\n    for at in range(0, 320, 16):\n        step([rows[at : at + 16]])\n"
 SAME = {
-    "a list": "batches = list(loader)\nfor epoch in range(60):\n    for batch in batches: step(batch)",
     "slices after a look": "shape = next(iter(loader))[0].shape\n" + SLICES,
     "slices after an epoch": "for batch in loader: step(batch)\n" + SLICES,
 }
@@ -54,6 +58,34 @@ async def test_nodes_that_step_outside_their_passes_on_the_same_batches_stop(nod
     for node in failed:
         assert "train on the same batches" in node.text()
         assert "`for batch in loader:` in each epoch" in node.text()
+
+
+IN_ORDER = """
+model.bias.register_hook(lambda _: print("trains", at, flush=True) or time.sleep(0.02))
+for at in range(300):
+    optimizer.zero_grad()
+    model(rows[at : at + 16]).square().mean().backward()
+    optimizer.step()
+    if not at:
+        meet()
+"""
+
+
+async def test_each_iteration_of_a_fixed_order_is_trained_by_some_node(nodes: Nodes) -> None:
+    trained = []
+    for node in await two_nodes(nodes, IN_ORDER):
+        assert await node.ended() == 0, node.text()
+        assert not node.script_warnings()
+        trained.append(set(re.findall(r"trains (\d+)", node.text())))
+    assert len(trained[0] | trained[1]) >= 290
+    assert min(map(len, trained)) < 240
+
+
+async def test_nodes_that_train_on_the_whole_data_in_each_step_stop(nodes: Nodes) -> None:
+    group = await two_nodes(nodes, "for _ in range(2000): step([rows])")
+    failed = [node for node in group if await node.ended() != 0]
+    assert failed, group[0].text()
+    assert all("there is nothing to share" in node.text() for node in failed)
 
 
 async def test_nodes_that_step_outside_their_passes_on_other_batches_only_warn(nodes: Nodes) -> None:

@@ -55,7 +55,7 @@ class PlainDriver(EpochDriver):
         self.cadence: BatchCadence | StepCadence = (
             BatchCadence(loop, self.planner, self._step_ended)
             if has_loader
-            else StepCadence(self.planner, self._step_ended)
+            else StepCadence(loop, self.planner, self._step_ended)
         )
         self.counts_steps = not has_loader
         self._position = self.planner.position

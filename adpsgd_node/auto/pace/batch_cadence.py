@@ -22,6 +22,9 @@ from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 
+LONG_PASS_STEPS = 4
+"""A pass of more steps with accumulation can do without its last one."""
+
 
 @dataclass(eq=False, slots=True)
 class ScriptPass:
@@ -242,10 +245,11 @@ class BatchCadence:
 
     # The batches of the training pass
 
-    def next_is_copy(self, *, can_copy: bool, prefers_copy: bool = False) -> bool:
+    def next_is_copy(self, *, can_copy: bool, prefers_last_copy: bool, most_copies: float) -> bool:
         """Plan the next batch of the training pass, and return whether it is a copy.
 
-        prefers_copy: whether it is best dry if it is a step of its own.
+        prefers_last_copy: whether the step with the last batch of the pass is best dry.
+        most_copies: the copies that the pass has room for. A step that might need more is real and whole.
         """
         number = self.handed
         if not self._fetches:
@@ -259,14 +263,24 @@ class BatchCadence:
         knows_steps = self._knows_lag and (self._step_batches > 0 or not self._reads_ahead)
         can_repeat = can_copy and knows_steps and not self._loop.driver.start_is_open
         if self._begins_step(number):
-            is_dry = prefers_copy and can_repeat and self._step_batches == 1
-            self._plan, self._planned_at = DRY_STEP if is_dry else self._plan_step(can_repeat=can_repeat), number
+            plan = DRY_STEP if prefers_last_copy and can_repeat and self._ends_long_pass() else None
+            plan = plan or self._plan_step(can_repeat=can_repeat)
+            if can_repeat and most_copies < (self._step_batches or 1):
+                plan = Plan(Turn.REAL, plan.position)
+            self._plan, self._planned_at = plan, number
         weight = self._plan.weight(number - self._planned_at)
         if not weight and self._fetches > self._usual_fetches + self._lag:
             self._stop_repeating()
             weight = 1.0
         self._waiting.append(_Batch(number, self._plan, weight))
         return not weight
+
+    def _ends_long_pass(self) -> bool:
+        """Return whether the next step is the last of its pass, and that pass has enough others to train."""
+        this, batches = self.current, self._step_batches
+        if this is None or this.length is None or not 0 < this.length - this.handed <= batches:
+            return False
+        return batches == 1 or this.length > LONG_PASS_STEPS * batches
 
     def _begins_step(self, number: int) -> bool:
         since = number - self._step_began

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +11,8 @@ import torch
 
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence, ScriptPass
 from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.auto.pace.stream_length import StreamLength
+from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
@@ -32,19 +35,31 @@ class PacedBatches(Batches):
         self._unused: Any = NO_BATCH
         """The one copy that serves for all rounds which the script leaves."""
         self._stream_has_ended = self._had_short_batch = False
+        self._stream = None if assigned.has_indices else StreamLength(assigned)
+        self._batches_had = self._copies_had = 0
+        """The batches of this pass so far, and the copies among them. They include rounds that the script has left."""
 
     def script_pass(self, handed: int = 0) -> ScriptPass:
         """Return the pass as the script sees it. handed: the batches that the script has taken before it joined."""
         if self._pass is None:
             assert self._drawing is not None, "the nodes share the pass"
             inner, left_out = self._drawing.this, 0
-            length = None if inner.shape is not None and inner.shape.endless else length_of(self.loader)
             if isinstance(inner.shape, RestOrder):
                 left_out = inner.shape.size - inner.shape.rest_size
-            self._pass = ScriptPass(inner, length, left_out)
+            self._pass = ScriptPass(inner, self._length(inner), left_out)
+            self._copies_had = handed  # a stream begins again after them, unless this node starts the run
             for batch in range(handed):
                 self._count(sum(map(len, inner.batches[batch].spans)) if batch < len(inner.batches) else 0)
         return self._pass
+
+    def _length(self, inner: Pass) -> int | None:
+        """Return the batches that one machine has in a pass; None if they are not known. For a stream, a guess."""
+        if self._stream is not None:
+            return self._stream.earlier() or length_of(self.loader)
+        order = self._assigned.order()
+        if order.endless:
+            return None
+        return order.listed_length(index_sampler(self.loader), inner.epoch) or length_of(self.loader) or order.length
 
     def _take(self) -> Any:
         if self._batches is None:
@@ -54,6 +69,7 @@ class PacedBatches(Batches):
         if (drawing := self._drawing) is None:
             return super()._take()
         this, cadence = self.script_pass(), self._cadence
+        self._correct_length(this)
         if this.has_ended or self._is_complete(this):
             self._end(drawing, this)
         if this is not cadence.current and cadence.reads_on and self._copies.has_batch:
@@ -65,9 +81,12 @@ class PacedBatches(Batches):
             batch, is_copy = self._next_batch(drawing, this, wants_copy=False)
             cadence.after_unproven_batch(this, is_copy=is_copy)
             return batch
-        prefers_copy = self._lacks_short_batch(this) and self._epoch_is_not_last()
-        # A thread that the node cannot keep in step would take the copies at unknown moments.
-        wants_copy = cadence.next_is_copy(can_copy=self._copies.has_batch and trains(), prefers_copy=prefers_copy)
+        wants_copy = cadence.next_is_copy(
+            # A thread that the node cannot keep in step would take the copies at unknown moments.
+            can_copy=self._copies.has_batch and trains(),
+            prefers_last_copy=self._lacks_short_batch and self._epoch_is_not_last(),
+            most_copies=self._most_copies(),
+        )
         try:
             # Without gradients, the script evaluates on its training data.
             batch, is_copy = self._next_batch(drawing, this, wants_copy=wants_copy and torch.is_grad_enabled())
@@ -89,6 +108,7 @@ class PacedBatches(Batches):
             self._unused = self._copies.copy()
             cadence.leave_steps_of(this)
         this.handed += 1
+        self._batches_had, self._copies_had = self._batches_had + 1, self._copies_had + 1
         cadence.batches_to_leave -= 1
         if not cadence.batches_to_leave:
             cadence.end_leaving()
@@ -99,12 +119,14 @@ class PacedBatches(Batches):
         loop = self._assigned.loop
         batch = NO_BATCH if wants_copy else self._real_batch(drawing)
         if is_copy := batch is NO_BATCH:
+            self._correct_length(this)
             if not self._copies.has_batch or self._is_complete(this) or (self._stream_has_ended and not this.handed):
                 if this is self._cadence.current:
                     self._cadence.no_batch()
                 self._end(drawing, this)
             loop.between_batches()
-            batch = self._copy(is_short=self._lacks_short_batch(this))
+            batch = self._copy(is_short=self._lacks_short_batch and this.handed + 1 == this.length)
+            self._copies_had += 1
         else:
             self._keep(batch)
         self._count(0 if self._assigned.has_indices else self._assigned.samples_in(batch))
@@ -126,27 +148,47 @@ class PacedBatches(Batches):
         this = self._pass
         assert this is not None, "it has yielded that batch"
         this.handed += 1
+        self._batches_had += 1
         if (shape := this.inner.shape) is None:
             this.samples += samples
         elif this.length is None:
             this.samples += shape.batch
         else:
             size = shape.size - this.left_out
-            this.samples = size if this.handed >= this.length else min(size, this.handed * shape.batch)
+            is_even = abs(this.length * shape.batch - size) < shape.batch  # else the batches differ in size
+            this.samples = min(size, this.handed * shape.batch if is_even else this.handed * size // this.length)
 
     def _is_complete(self, this: ScriptPass) -> bool:
         """Return whether the pass has had as many batches as on one machine."""
-        loop = self._assigned.loop
-        if this.inner.shape is not None:
-            return this.length is not None and this.handed >= this.length
+        has_had_length = this.length is not None and this.handed >= this.length
+        if self._stream is None or self._stream.counted() is not None:
+            return has_had_length
         if this is not self._cadence.current:
             return self._stream_has_ended
-        # A stream's own length may be wrong, and is believed only where nothing else shows its end.
-        if this.length is not None and loop.nodes() > 1:
-            return this.handed >= this.length
+        # A stream that is not read to its end shows no length, so a guess has to do.
+        loop = self._assigned.loop
         run = loop.run()
+        if this.length is not None and (run.ended or (not loop.steps.made and self._position.samples < run.progress)):
+            return has_had_length
         is_over = self._stream_has_ended or (run.ended and not loop.driver.has_counter)
         return is_over and self._position.samples >= run.progress
+
+    def _correct_length(self, this: ScriptPass) -> None:
+        """Replace the guess of a stream's length by what its rows have shown."""
+        if self._stream is None:
+            return
+        if (counted := self._stream.counted()) is not None:
+            this.length = max(0, counted - self._batches_had + this.handed)
+        elif this.length is not None and this.handed > this.length:
+            this.length = None
+
+    def _most_copies(self) -> float:
+        """Return how many further copies leave room in the pass for this node's own batches."""
+        loop = self._assigned.loop
+        # A script that counts its steps need not read its stream to the end, and one that catches up has no rows yet.
+        if self._stream is None or loop.driver.counts_steps or not loop.steps.made or loop.run().ended:
+            return math.inf
+        return self._stream.most_copies() - self._copies_had
 
     def _end(self, drawing: Drawing, this: ScriptPass) -> None:
         """End the pass, and raise `StopIteration`."""
@@ -178,7 +220,7 @@ class PacedBatches(Batches):
         if not self._assigned.has_indices:
             return 0, 0
         order, ranks = self._assigned.order(), self._assigned.loop.rank.count
-        usual = getattr(index_sampler(self.loader), "batch_size", None) or 0
+        usual = order.batch // ranks
         is_plain = order.batch == usual * ranks and not order.endless and order.length == -(-order.size // order.batch)
         return (usual, -(-(order.size % order.batch) // ranks) % usual) if is_plain else (0, 0)
 
@@ -186,6 +228,8 @@ class PacedBatches(Batches):
         short = self._rows[1]
         is_short = short > 0 and samples_in(batch) == short
         self._had_short_batch |= is_short
+        if self._stream is not None:  # its batches of other nodes are whole
+            is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
         if not (is_short and self._copies.has_batch):
             self._copies.keep(batch)
 
@@ -194,8 +238,9 @@ class PacedBatches(Batches):
         usual, short = self._rows
         return with_rows(batch, short, usual) if is_short and short else batch
 
-    def _lacks_short_batch(self, this: ScriptPass) -> bool:
-        return this.handed + 1 == this.length and not self._had_short_batch and self._rows[1] > 0
+    @property
+    def _lacks_short_batch(self) -> bool:
+        return not self._had_short_batch and self._rows[1] > 0
 
     def _epoch_is_not_last(self) -> bool:
         """Return whether other nodes, or this one in its next pass, can train the rows that a copy leaves."""

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from adpsgd_node.auto.pace.batch_order import BatchOrder
+from adpsgd_node.auto.pace.drawn_generators import DrawnGenerators
 from adpsgd_node.auto.pace.planner import Plan, Planner
+from adpsgd_node.auto.pace.shared_steps import SharedSteps
+from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.seeds import seed_of
 
 
 class StepCadence:
@@ -15,11 +22,16 @@ class StepCadence:
     ahead = 0
     """The samples that the script has fetched beyond its last step, as far as is known."""
 
-    def __init__(self, planner: Planner, step_was_skipped: Callable[[], None]) -> None:
-        self._planner = planner
+    def __init__(self, loop: Loop, planner: Planner, step_was_skipped: Callable[[], None]) -> None:
+        self.step_was_skipped = step_was_skipped
+        self._loop, self._planner = loop, planner
         self._accumulation = planner.accumulation
         self._plan = Plan(Turn.REAL)
-        self.step_was_skipped = step_was_skipped
+        has_reader = bool(auto_options().batches)  # which must have the same order on all nodes
+        self._generators = DrawnGenerators(None if has_reader else seed_of(loop.host.seed, loop.progress().samples))
+        self._order = BatchOrder(is_given=has_reader)
+        self._shared: SharedSteps | None = SharedSteps(loop)
+        """None once the script is known to draw its batches at random."""
 
     def before_first_call(self) -> None:
         pass
@@ -31,15 +43,46 @@ class StepCadence:
         accumulation = self._accumulation
         accumulation.after_backward(calls)
         if accumulation.backwards < accumulation.whole:
-            self._planner.begin_iteration(self._plan, self._plan.weight(accumulation.backwards))
+            self._end_iteration()
+            self._begin_iteration(accumulation.backwards)
 
     def step_ended(self) -> None:
         self._accumulation.step_ended(None)
+        self._end_iteration()
 
     def begin_next_step(self) -> None:
-        plan = self._plan = self._planner.plan()
-        self._planner.begin_step(plan)
-        self._planner.begin_iteration(plan, plan.weight(0))
+        if not self._generators.are_known:
+            ITERATIONS.pause()
+            self._generators.step_ended()
+        planner, shared = self._planner, self._shared_steps()
+        usual = planner.plan(may_divide=shared is None)
+        of_lanes = None if shared is None else shared.plan(planner.position.steps, usual)
+        self._plan = of_lanes or usual
+        planner.begin_step(self._plan)
+        if shared is not None and of_lanes is not None:
+            shared.limit_extra_samples()
+        self._begin_iteration(0)
 
     def node_finished(self) -> None:
         pass
+
+    def _shared_steps(self) -> SharedSteps | None:
+        """Return what plans the next step if the script seems to read its batches in a fixed order; else None."""
+        if self._shared is None:
+            return None
+        order = self._order
+        # Only the ranks' own inputs show the order, so rank 0 decides.
+        is_known, is_fixed = divmod(self._loop.on_all_ranks(lambda: 2 * order.is_known + order.is_fixed), 2)
+        if is_known and not is_fixed:
+            self._shared = None
+        return self._shared if is_fixed else None
+
+    def _begin_iteration(self, place: int) -> None:
+        self._planner.begin_iteration(self._plan, self._plan.weight(place))
+        if not (self._order.is_known or self._loop.rank.index) and (ITERATIONS.is_dry or self._loop.nodes() > 1):
+            ITERATIONS.watch_calls = self._order.note_call
+
+    def _end_iteration(self) -> None:
+        if not self._order.is_known:
+            ITERATIONS.watch_calls = None
+            self._order.iteration_ended(repeats_draws=ITERATIONS.is_dry and self._generators.are_known)

@@ -105,7 +105,7 @@ class Lane:
         self.report = LaneReport(0, 1)
         self._rows = self._seconds = 0.0
         """The two parts of the speed, in which old measurements count less."""
-        self._moved: tuple[int, float] | None = None
+        self._moved: tuple[float, float] | None = None
         """The rows taken so far, and the time, when the reader last moved."""
         self._farthest = 0
         """The position up to which a peer may have read."""
@@ -127,7 +127,7 @@ class Lane:
         if (index, count) != (self.report.index, self.report.count):
             self.report = replace(self.report, index=index, count=count, gifts=())
 
-    def read(self, head: int, taken: int, now: float) -> None:
+    def read(self, head: int, taken: float, now: float) -> None:
         """Note, after a step, that the reader is at position `head`, and has taken so many rows for this node."""
         before, since = self._moved or (taken, now)
         if taken > before and now > since:
@@ -139,6 +139,26 @@ class Lane:
         if taken != before or self._moved is None:
             self._moved = taken, now
         self.report = replace(self.report, head=head)
+
+    def wait(self, head: int) -> None:
+        """Note that the reader is at position `head`, and takes no rows, as the run has trained those."""
+        self._rows = self._seconds = 0.0
+        self._moved = None
+        self.report = replace(self.report, head=head, speed=0.0)
+
+    def stand_aside(self, peer: LaneReport) -> None:
+        """Give a peer the next stretch of this node's lane, as the reader is still far from the run's position."""
+        own, lead_s = self.report, LEAD_S + 2 * peer.pace_s
+        if peer.count != own.count or peer.index == own.index or not peer.speed:
+            return
+        start, stop = _reach(peer, lead_s), _reach(peer, HORIZON * lead_s)
+        last = next((gift for gift in reversed(own.gifts) if gift.giver == own.index), None)
+        if last is None or last.stop < start:
+            self._keep([Gift(start, stop, own.index, peer.index, 0)])
+        elif last.taker == peer.index:
+            self._keep([replace(last, stop=max(stop, last.stop))])
+        elif last.stop < (start + stop) // 2:  # each new taker needs an entry, and those are limited
+            self._keep([Gift(last.stop, stop, own.index, peer.index, 0)])
 
     def hear(self, peer: LaneReport, kept: int) -> None:
         """Take the gifts to this node in a peer's report, and make the peer a gift if this node would fall behind.

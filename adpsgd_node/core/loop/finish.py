@@ -14,6 +14,5 @@ class FinishReason(enum.Enum):
     LOOP_LEFT = "the script has left its training loop"
     RUN_ENDED = "the run has ended while the script skips epochs"
     NEW_OPTIMIZER = "a new optimizer is about to train the run's model"
-    NO_BATCHES = "the reader of --batches has no further batch"
     TRAINER_ENDED = "the Trainer has ended its training"
     SCRIPT_ENDED = "the script has ended"

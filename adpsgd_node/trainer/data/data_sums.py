@@ -296,6 +296,13 @@ class StepInputs:
             self._inputs[number:] = [b"".join([*self._inputs[number:], text.encode()])]
 
 
+def sampled_inputs(arguments: Any) -> Iterator[torch.Tensor]:
+    """Yield evenly spaced values of each tensor among a call's arguments, except those computed from the weights."""
+    for tensor in itertools.islice(_tensors(arguments, 4), MAX_HASHED_INPUTS):
+        if not tensor.requires_grad:
+            yield tensor.reshape(-1)[:: tensor.numel() // MAX_HASHED_VALUES + 1]
+
+
 def first_digest(inputs: list[bytes]) -> int:
     """Return a digest of 64 bits of the inputs of several steps."""
     return int.from_bytes(hashlib.blake2b(b"".join(inputs), digest_size=8).digest())

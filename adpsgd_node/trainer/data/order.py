@@ -93,6 +93,11 @@ class Order(ABC):
     def indices(self, spans: Spans) -> Any:
         """Return this rank's indices of the data set for a batch, in the form in which the sampler yields them."""
 
+    def listed_length(self, sampler: Any, epoch: int) -> int | None:
+        """Return the batches that a sampler yields in an epoch, whatever its `len` says; None if it is not listed."""
+        del sampler, epoch
+        return None
+
     def samples_in(self, spans: Spans) -> int:
         """Return the samples that all ranks together get in a batch."""
         return sum(map(len, spans))
@@ -236,7 +241,7 @@ class SamplerOrder(Order):
         """
         self._sharded = rank.count > 1 and is_sharded(sampler, rank.count)
         """Whether each rank's sampler yields only that rank's batches."""
-        self._rank = rank
+        self._rank, self._sampler = rank, sampler
         self._epochs = epochs_of(sampler, data, _seeded_name(run, seed), in_turn=seed is not None)
         self._epoch = functools.lru_cache(maxsize=3)(self._list)
         self.endless = self._epochs.endless
@@ -267,6 +272,11 @@ class SamplerOrder(Order):
     def indices(self, spans: Spans) -> Any:
         batches, _ = self._epoch(spans[0].start // self.size)
         return batches[self._find(spans[0].start)[0]]
+
+    def listed_length(self, sampler: Any, epoch: int) -> int | None:
+        # A wrapper of the sampler may skip batches, and several ranks may split an epoch that each would have whole.
+        is_listed = sampler is self._sampler and (self._sharded or self._rank.count == 1)
+        return len(self._epoch(epoch)[0]) if is_listed else None
 
     def first_epoch(self) -> Sequence[Any]:
         return self._epoch(0)[0]

@@ -21,7 +21,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.data.stream_position import MAX_SKIP_S, Selection, SharedStreamPosition
+from adpsgd_node.trainer.data.stream_position import MAX_SKIP_S, RowCount, Selection, SharedStreamPosition
 from adpsgd_node.trainer.reporting.warning import warn
 
 _WORKERS_CANNOT_END = (
@@ -92,6 +92,10 @@ class Shard(IterableDataset[Any]):
         self._place.update()
         return max(1, len(self._stream) // self._place.get().nodes)  # type: ignore[arg-type]
 
+    def row_count(self) -> RowCount:
+        """Return what has been read of the stream, in any process."""
+        return self._cursor.count()
+
     def __bool__(self) -> bool:
         return True  # else Python calls `len`, which fails for most streams
 
@@ -139,6 +143,7 @@ class Shard(IterableDataset[Any]):
                 break
             if samples_read <= ahead:
                 if time.monotonic() < part.until:
+                    selection.leave_row()
                     continue
                 _warn_of_slow_stream(samples_read, ahead)
                 ahead = 0
@@ -147,6 +152,8 @@ class Shard(IterableDataset[Any]):
                 if number // (1 if part.everything else at.nodes) % part.workers == part.number:
                     rows_yielded += 1
                     yield row
+            else:
+                selection.leave_row()
         else:
             selection.end(number + 1)
         return samples_read, rows_of_node

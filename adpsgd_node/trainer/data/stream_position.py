@@ -171,18 +171,29 @@ class SharedStreamPosition:
         self._share(state["words"])
 
 
-_HEAD, _TAKEN, _PASSES, _LENGTH, _BEGUN, _ROUND, _PARTS = range(7)
+_HEAD, _TAKEN, _PASSES, _LENGTH, _BEGUN, _ROUND, _PARTS, _ENDS, _LAST_LENGTH, _LEFT = range(10)
 """The words of a worker's entry in a `Cursor`: the position up to which it has read, the rows of this node among them,
-its complete passes, the rows in the first of these, 1 once it has skipped what the run had trained, `round_rows`, and
-`parts`.
+its complete passes, the rows in the first of these, 1 once it has skipped what the run had trained, `round_rows`,
+`parts`, and the three numbers of `RowCount`.
 """
+
+
+class RowCount(NamedTuple):
+    """What the workers of a loader have counted of a stream."""
+
+    passes: int = 0
+    """How often this node has read the stream to its end."""
+    rows: tuple[int, ...] = ()
+    """The rows in each of the stream's `Cursor.parts`, in the latest of these passes."""
+    left_to_others: int = 0
+    """The rows of all passes that this node has read, but not taken."""
 
 
 class Cursor:
     """How far a stream is read, by each of a loader's workers. Workers may be new processes in each pass."""
 
     def __init__(self, earlier: Cursor | None = None) -> None:
-        self._tensor = _shared(np.zeros((MAX_WORKERS, _PARTS + 1), np.int64) if earlier is None else earlier._entries)
+        self._tensor = _shared(np.zeros((MAX_WORKERS, _LEFT + 1), np.int64) if earlier is None else earlier._entries)
         self._heads = int(self._entries[:, _HEAD].sum())
         self._decided = _shared(np.array([-1, 0], np.int64))
         """The base seed of the workers that started last, and the samples that they skip."""
@@ -208,6 +219,11 @@ class Cursor:
     def parts(self) -> int:
         """The number of parts into which the stream divides itself, one for each worker; 1 if it does not."""
         return int(self._entries[0, _PARTS])
+
+    def count(self) -> RowCount:
+        entries = self._entries[: self.parts or 1].tolist()
+        rows = tuple(entry[_LAST_LENGTH] for entry in entries)
+        return RowCount(min(entry[_ENDS] for entry in entries), rows, sum(entry[_LEFT] for entry in entries))
 
     def has_moved(self) -> bool:
         """Return whether a worker has read on since the last call."""
@@ -277,10 +293,16 @@ class Selection:
         entry[_TAKEN] += taken
         return taken
 
+    def leave_row(self) -> None:
+        """Count a row that another node trains, or has trained."""
+        self._entry[_LEFT] += 1
+
     def end(self, rows: int) -> None:
         """Note that the stream has ended after so many rows."""
         self._entry[_LENGTH] = self._entry[_LENGTH] or rows
+        self._entry[_LAST_LENGTH] = rows
         self._entry[_PASSES] += 1
+        self._entry[_ENDS] += 1
 
 
 def _shared(values: Any) -> torch.Tensor:

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from adpsgd_node.trainer.own_generators import OwnGenerator
+
 PROBE_EVERY = 32
 """Reading a state takes time, so a generator that iterations do not use is read only in one of so many."""
 FIRST_PROBES = 4
@@ -53,6 +55,12 @@ class Generators:
         self._recordings = 0
         self.can_rewind = False
         """Whether the last real iteration was recorded."""
+
+    def add(self, own: OwnGenerator) -> None:
+        """Include a generator of the script, from which each iteration draws."""
+        of_torch = own.generator if isinstance(own.generator, torch.Generator) else None
+        generator = _Generator(own.read, own.write, own.are_equal, of_torch)
+        self._all, self._used, self.can_rewind = [*self._all, generator], [*self._used, generator], False
 
     def record(self) -> None:
         """Begin an iteration whose draws the next dry ones repeat."""

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from adpsgd_node.trainer.dry.calls import Call, Calls, Site
 from adpsgd_node.trainer.dry.generators import Generators
 from adpsgd_node.trainer.dry.gradients import Grad, LeafGradients, StandIns, other_leaves, true_gradients
+from adpsgd_node.trainer.own_generators import OwnGenerator
 from adpsgd_node.trainer.weighted_backward import backward_with
 
 MAX_KNOWN_BACKWARDS = 64
@@ -64,6 +65,8 @@ class Iterations:
         """Gets the first call with gradients after each backward pass or step."""
         self.on_begin: Callable[[bool], None] | None = None
         """Is told of each iteration whether it is dry."""
+        self.watch_calls: Callable[[Call], None] | None = None
+        """Gets each outermost call of a module with gradients, before that is computed or repeated."""
         self.calls: Calls
         self._model: nn.Module
         self._generators: Generators
@@ -106,7 +109,7 @@ class Iterations:
         self._stand_ins.free()
         self._leaf_gradients.free()
         self.backward_weight = 1.0
-        self.watch_first_calls = self.on_begin = None
+        self.watch_first_calls = self.watch_calls = self.on_begin = None
         self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
         self._has_real_backward = self._has_dry_backward = self._has_stepped = False
         self._sites, self._plain_backwards, self._norms = [], set(), {}
@@ -118,6 +121,10 @@ class Iterations:
     def _note_parameters(self) -> None:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         self._trained.update(id(parameter) for group in groups for parameter in group["params"])
+
+    def repeat_draws_of(self, generator: OwnGenerator) -> None:
+        """Let dry iterations repeat the draws of one of the script's generators. Call this between two iterations."""
+        self._generators.add(generator)
 
     # Iterations
 
@@ -178,6 +185,8 @@ class Iterations:
                     self.watch_first_calls(call)
             if len(self._sites) < MAX_KNOWN_BACKWARDS:
                 self._sites.append(site)
+            if self.watch_calls is not None:
+                self.watch_calls(call)
         calls, self.is_passing = self.calls, True
         self.watch_losses(False)
         try:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import itertools
 import random
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -16,9 +14,8 @@ from torch import nn
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.source.reads import likely_reader
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
-from adpsgd_node.trainer.randomness import seed_own_generators
+from adpsgd_node.trainer.own_generators import own_generators
 from adpsgd_node.trainer.reporting import unchanged_script
 from support.joined_script import new_header
 
@@ -45,7 +42,7 @@ class Model(nn.Module):
 def test_digests_depend_on_the_batches_and_not_on_the_weights(called: Callable[[Model], Any]) -> None:
     def digests(first: int) -> tuple[int, ...]:
         forward, header = called(model := Model()), new_header()
-        chosen = ChosenBatches(model, header, 0, 1)
+        chosen = ChosenBatches(model, header, 0, 1, by_framework=False)
         for value in range(first, first + IGNORED_STEPS + COMPARED_STEPS):
             forward({"x": torch.full((1,), float(value))})
             chosen.after_step()
@@ -56,41 +53,23 @@ def test_digests_depend_on_the_batches_and_not_on_the_weights(called: Callable[[
     assert ours[1:] == digests(1)[:-1]
 
 
-@pytest.mark.parametrize(("digests", "said"), [(range(COMPARED_STEPS), "--batches rows"), ([7] * 24, "nothing to")])
-def test_a_node_with_the_batches_of_another_stops_and_names_its_reader(digests: Any, said: str) -> None:
-    header, rows = new_header(), itertools.count()
-    chosen, header.batch_digests, header.same_batches = ChosenBatches(Model(), header, 0, 1), tuple(digests), "b"
-    with pytest.raises(ConfigError, match=said):
-        while True:
-            next(rows)
-            chosen.after_step()
-
-
-def test_dividing_the_batches_is_not_advised_if_the_schedule_would_end_half_way() -> None:
-    header = new_header()
-    chosen = ChosenBatches(Model(), header, 0, 1)
-    header.batch_digests = tuple(range(COMPARED_STEPS))
-    header.same_batches = "b"
-    with pytest.raises(ConfigError, match="worse model") as refusal:
-        chosen.after_step(schedule_lags=True)
-    assert "--batches" not in str(refusal.value)
-
-
 @pytest.mark.parametrize(
-    ("source", "name"),
-    [
-        (
-            "while 1:\n val_loader.next_batch()\n for i in range(4):\n  train_loader.next_batch()\n step()",
-            "train_loader",
-        ),
-        ("for step in range(9):\n x = next(self.data)\n step()", "self.data"),
-        ("for step in range(9):\n x = get_batch('train')\n step()", "get_batch"),
-        ("for epoch in range(9):\n for i, x in enumerate(tqdm(chunks)):\n  step()", "chunks"),
-        ("for step in range(9):\n step()", ""),
-    ],
+    ("digests", "by_framework", "said"),
+    [([7] * 24, False, "nothing to share"), ([7] * 24, True, "nothing to share"), (range(24), True, "DataLoader")],
 )
-def test_the_reader_of_a_loop_is_found_in_its_source(source: str, name: str) -> None:
-    assert likely_reader(ast.parse(source), source.count("\n") + 1) == name
+def test_a_node_that_only_repeats_the_work_of_another_stops(digests: Any, by_framework: bool, said: str) -> None:
+    chosen = ChosenBatches(Model(), header := new_header(), 0, 1, by_framework=by_framework)
+    header.batch_digests, header.same_batches = tuple(digests), "b"
+    with pytest.raises(ConfigError, match=said):
+        chosen.after_step()
+
+
+def test_a_plain_loop_with_a_fixed_order_goes_on_and_keeps_its_generators() -> None:
+    own = random.Random(0)
+    chosen = ChosenBatches(Model(), header := new_header(), 0, 1, by_framework=False)
+    header.batch_digests, header.same_batches = tuple(range(COMPARED_STEPS)), "b"
+    chosen.after_step()
+    assert own.getstate() == random.Random(0).getstate()
 
 
 def drawn(seed: int) -> list[float]:
@@ -103,7 +82,8 @@ def drawn(seed: int) -> list[float]:
     own, twin = torch.Generator().manual_seed(0), torch.Generator().manual_seed(0)
     state, hidden = SimpleNamespace(rngs={"old": np.random.RandomState(0)}), reader(np.random.default_rng(0))
     draw = random.Random(0).random
-    seed_own_generators(seed)
+    for generator in own_generators():
+        generator.seed(seed)
     numbers = [torch.rand((), generator=one).item() for one in (own, twin)]
     return [*numbers, state.rngs["old"].rand(), next(hidden), draw()]
 

@@ -1,0 +1,126 @@
+"""Plan the steps of a script that reads its batches in a fixed order, so that some node trains each of them.
+
+A node trains the iterations of its lanes (`core/assignment/step_lanes.py`), wherever the run's progress is. Slower
+nodes give stretches of their lanes to faster ones, so the scripts stay within a few seconds of each other.
+
+The script has no further batches for the gain's extra samples. For those, a node also trains iterations of other lanes.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+
+from adpsgd_node.auto.pace.planner import Plan
+from adpsgd_node.core.assignment.lanes import LEAD_S, Lane, lanes_at
+from adpsgd_node.core.assignment.step_lanes import lanes_of_step
+from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.trainer.data.order import ALONE
+from adpsgd_node.trainer.data.stream_position import REPORT_INTERVAL_S
+from adpsgd_node.trainer.loop import Loop
+
+
+class SharedSteps:
+    """Chooses the real iterations of one such script. All its ranks make the same calls."""
+
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
+        self._lane = Lane()
+        self._copies = -1
+        """The header's count of the times that this node has taken the run's model in place of its own."""
+        self._trained_before = 0
+        """The run's progress at the latest of these times, or at the script's start. The node's lane begins there."""
+        self._taken = 0.0
+        """The steps of its lanes that the node has trained."""
+        self._repeated = 0.0
+        """The samples that it has trained of other lanes."""
+        self._heard = 0
+        self._began_at = self._report_at = time.monotonic()
+
+    def plan(self, step: int, usual: Plan) -> Plan | None:
+        """Plan the step with this number; return None if the plan for a script with random batches holds.
+
+        usual: that plan, for a whole step.
+        """
+        loop = self._loop
+        if loop.rank.count > 1:
+            # The last micro-batch must be real on each node, as its ranks exchange their gradients in it.
+            code = loop.on_all_ranks(lambda: _code_of(self._choose(step, 1)))
+            real = [code == Turn.REAL] if code != _USUAL else None
+        else:
+            real = self._choose(step, 1 if loop.host.header.keeps_whole else loop.division.whole or 1)
+        if real is None:
+            return None
+        if not (count := sum(real)):
+            return Plan(Turn.DRY, usual.position)
+        weights = [is_real * len(real) / count for is_real in real] if count < len(real) else []
+        return Plan(Turn.REAL, usual.position, weights)
+
+    def limit_extra_samples(self) -> None:
+        """Let only the iterations of other lanes count as extra. The run's progress is then that of the lanes."""
+        steps = self._loop.steps
+        steps.least = 0 if self._repeated - steps.extra >= 1 else sys.maxsize
+
+    def _choose(self, step: int, micro_batches: int) -> list[bool] | None:
+        """Return whether each micro-batch of a step is real, on rank 0."""
+        loop, run = self._loop, self._loop.run()
+        if run.ended or loop.steps.detached:
+            return None
+        if self._copies != loop.host.view.copies:
+            self._copies, self._trained_before = loop.host.view.copies, run.progress
+        is_behind = loop.steps.samples_at(step + 1) <= self._trained_before
+        self._follow_peers(step, is_behind=is_behind)
+        own = self._lane.report
+        # With allreduce, all nodes must make equally many steps, but the last round may not have one for each.
+        is_in_last_round = 0 < run.target < loop.steps.samples_at(step - step % own.count + own.count + 1)
+        if own.count == 1 or (is_in_last_round and not loop.stops_alone):
+            return None
+        if is_behind:
+            return [False]
+        lanes, _ = lanes_at(step, step, own.index, own.gifts)
+        real = [lane in lanes for lane in lanes_of_step(loop.host.run_id, step, micro_batches, own.count)]
+        self._taken += sum(real) / micro_batches
+        if loop.stops_alone:
+            self._add_extra(real)
+        return real
+
+    def _add_extra(self, real: list[bool]) -> None:
+        """Make as many further micro-batches real as the extra samples that this node owes."""
+        steps = self._loop.steps
+        size = steps.samples_at(1) / len(real)
+        self._repeated = max(self._repeated, steps.extra)
+        first = real.index(True) if any(real) else 0  # which is at random, so that no place is preferred
+        for place in range(first - len(real), first):
+            if not real[place] and steps.extra + steps.owed - self._repeated >= size:
+                real[place] = True
+                self._repeated += size
+
+    def _follow_peers(self, step: int, *, is_behind: bool) -> None:
+        """Take this node's place among those that train, answer a peer's latest report, and give the daemon its own."""
+        loop, lane, now = self._loop, self._lane, time.monotonic()
+        place, header = loop.host.source.place() or ALONE, loop.host.header
+        if not lane.holds(place.count, now):
+            lane.place(place.index, place.count)
+        if now < self._report_at or not loop.stops_alone:
+            return
+        self._report_at = now + REPORT_INTERVAL_S
+        if is_behind:
+            lane.wait(step)
+        else:
+            lane.read(step, self._taken, now)
+        if (version := header.peer_lane.version) != self._heard and (peer := header.peer_lane.read()) is not None:
+            self._heard = version
+            lane.hear(peer, 0)
+            if is_behind and now - self._began_at > LEAD_S:
+                lane.stand_aside(peer)
+        header.own_lane.write(lane.report)
+
+
+_USUAL = len(Turn)
+"""What rank 0 tells the others in place of a `Turn` if the usual plan holds."""
+
+
+def _code_of(real: list[bool] | None) -> int:
+    if real is None:
+        return _USUAL
+    return Turn.REAL if real[0] else Turn.DRY
