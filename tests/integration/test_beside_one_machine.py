@@ -66,16 +66,18 @@ model.probe = nn.Parameter(torch.zeros((), dtype={dtype}))
 loader = DataLoader(TensorDataset(points[:{size}], values[:{size}]), {batch}, shuffle=True)
 optimizer = torch.optim.{optimizer}
 schedule = torch.optim.lr_scheduler.{schedule}
-moves = []
+moves, real = [], []
+# Only a real step has a backward pass.
+model.probe.register_hook(lambda _: real.append(lockstep.begin_step(len(moves))))
 for epoch in range({epochs}):
     for inputs, targets in loader:
-        lockstep.begin_step(len(moves))
         before = model.probe.item()
         optimizer.zero_grad()
         (nn.functional.mse_loss(model(inputs), targets) + {gradient} * model.probe).backward()
         optimizer.step()
         schedule.step()
-        moves.append(before - model.probe.item())
+        if len(real) > len(moves):
+            moves.append(before - model.probe.item())
         if len(moves) == 10:
             buffer = lockstep.buffer_of(model.weight)
         lockstep.end_step()

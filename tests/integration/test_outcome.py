@@ -28,9 +28,10 @@ while not os.path.exists(sys.argv[1]):
 async def test_both_nodes_name_both_rates_once_and_the_file_with_the_runs_model(nodes: Nodes) -> None:
     (path := nodes.folder / "train.py").write_text(SCRIPT)
     script = [str(path), str(gate := nodes.folder / "end")]
-    a = nodes.start("a", "--auto", script=script, environment={"RATE": "0.01"})
+    options = ("--auto", "--no-agree-on-epochs")  # else the last file would have the agreed model of an epoch
+    a = nodes.start("a", *options, script=script, environment={"RATE": "0.01"})
     seeds = [(await a.up()).self_member.address]
-    b = nodes.start("b", "--auto", script=script, environment={"RATE": "0.0003"}, seeds=seeds)
+    b = nodes.start("b", *options, script=script, environment={"RATE": "0.0003"}, seeds=seeds)
     await a.says("0.0003 on b (here 0.01)")
     await b.says("0.01 on a (here 0.0003)")
     await a.wait_for(lambda status: "learning rates differ" in str(status.findings), "the problem in its status")

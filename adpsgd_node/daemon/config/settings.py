@@ -420,8 +420,8 @@ class TrainerConfig:
     left alone."""
     batches: tuple[str, ...] = ()
     """With `--auto`: the script's variable, as `[MODULE:]NAME`, that yields batches in a fixed order without a
-    DataLoader, by `next(NAME)`, a call such as `NAME.next_batch()`, or a `for` loop. It then yields only this node's
-    part."""
+    DataLoader, by `next(NAME)`, a call such as `NAME.next_batch()`, or a `for` loop. Dry iterations then get a copy of
+    the last real batch, and so save their forward pass."""
     without_loader: bool = False
     """With `--auto`: train a script that draws its batches itself, although it also has an environment of Gymnasium or
     a subclass of DataLoader whose passes the node cannot see. Such a script is otherwise refused."""
