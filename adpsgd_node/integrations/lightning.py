@@ -1,21 +1,26 @@
 """Train with Lightning as a node: `Trainer(..., callbacks=[AdpsgdCallback()])`.
 
-The callback joins the run, and makes each *pass* (iteration over the training loader) this node's part of an epoch.
-Seven helpers adapt what Lightning would otherwise decide for one machine alone:
+The callback joins the run. The Trainer then goes through all steps of one machine, and so logs, validates, saves and
+steps its schedulers as it does there. The steps that other nodes train are *dry*; see `trainer/dry`.
 
-- `RunLength`, in `lightning_length`, makes limits, schedules and progress bars use the run's length.
-- `DividedFit`, in `lightning_division`, gives each step only this node's part of its micro-batches.
-- `FinalAverage`, in `lightning_average`, makes `StochasticWeightAveraging` end with the run.
-- `RunEnding` applies early stopping and the choice of the best model to the whole run.
-- `ReplayedEpochs` keeps Lightning from validating and saving in epochs that the run has trained already.
-- `RunValidation`, in `lightning_validation`, counts `val_check_interval` in the batches of all nodes.
-- `FitMemory`, in `lightning_memory`, keeps the count of steps, the checkpoints and the patience through a restart.
+| module               | job                                                                               |
+|----------------------|-----------------------------------------------------------------------------------|
+| `lightning_pace`     | plans each iteration, catches up with the run, and ends the epochs' passes        |
+| `lightning_batches`  | gives the data fetcher this node's batches, and copies                            |
+| `lightning_progress` | reads and moves Lightning's counters                                              |
+| `lightning_division` | chooses this node's part of a step's micro-batches                                |
+| `lightning_ddp`      | lets dry iterations go past `DistributedDataParallel`                             |
+| `lightning_length`   | finds the training's end, and fits limits and schedules to a run of another length |
+| `lightning_replay`   | leaves out the validations, checkpoints and logs of steps that are over           |
+| `lightning_memory`   | keeps the step, the metrics, the checkpoints and the patience through a restart   |
+| `lightning_average`  | makes `StochasticWeightAveraging` end with the run                                |
+
+`RunEnding` applies early stopping and the choice of the best model to the whole run.
 """
 
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -28,12 +33,13 @@ from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader
+from adpsgd_node.integrations.kept_weights import keeps_weights
 from adpsgd_node.integrations.lightning_average import FinalAverage
-from adpsgd_node.integrations.lightning_division import DividedFit, divide_fit
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_memory import COUNTERS, FitMemory
+from adpsgd_node.integrations.lightning_pace import FitPace
 from adpsgd_node.integrations.lightning_package import callbacks_of, has_own_hook, lightning, package_of
-from adpsgd_node.integrations.lightning_validation import RunValidation
+from adpsgd_node.integrations.lightning_replay import Replay
 from adpsgd_node.integrations.own_folder import own_folder
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
@@ -53,15 +59,19 @@ _EVENTS = ("on_train_epoch_end", "on_validation_end")
 _INTERNALS = (
     "val_check_batch",
     "fit_loop._combined_loader.flattened",
-    "fit_loop._data_fetcher",
-    "fit_loop.max_batches",
+    "strategy._forward_redirection",
+    "fit_loop._data_fetcher.fetched",
+    "fit_loop.on_advance_start",
     "fit_loop.max_epochs",
     "fit_loop.min_epochs",
     "fit_loop.epoch_loop.max_steps",
     "fit_loop.epoch_loop.min_steps",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total",
-    "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop._should_accumulate",
+    "fit_loop.epoch_loop._should_check_val_epoch",
+    "fit_loop.epoch_loop._should_check_val_fx",
+    "fit_loop.epoch_loop._get_monitor_value",
     "fit_loop.epoch_loop.batch_progress.is_last_batch",
 )
 """What the callback reads or writes in each Trainer."""
@@ -91,12 +101,8 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._options = options
         self._evaluating = ExitStack()
         self._metrics = NewNumbers()
-        self._assigned: Any = None
-        """The loaders that already yield this node's part of the data."""
-        self._validation: RunValidation | None = None
-        self._replayed: ReplayedEpochs | None = None
+        self._pace: FitPace | None = None
         self._average: FinalAverage | None = None
-        self._divided: DividedFit | None = None
 
     def __reduce__(self) -> Any:
         """Pickle only the options: a DataLoader worker may get the whole Trainer, but must not get its node."""
@@ -127,75 +133,60 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         for saver in callbacks_of(trainer, "Checkpoint"):
             if folder := getattr(saver, "dirpath", None):
                 saver.dirpath = own_folder(node, str(folder))
-        self._memory = FitMemory(trainer, loop_of(node))
-        remembers = self._memory.restore_callbacks()
         self._average = FinalAverage(trainer, node)
-        self._assign(trainer, node)
-        self._ending = RunEnding(trainer, node, load_best=self._load_best, remembers=remembers)
-        step_samples = options["batch_size"] * trainer.world_size
-        self._length = RunLength(trainer, node, step_samples, options["dataset_size"])
-        self._memory.restore_count()  # not earlier, as `RunLength` takes a count for that of a loaded checkpoint
-        self._length.head_start = self._memory.count.head_start
-        self._validation = RunValidation(trainer, loop_of(node))
-        self._replayed = ReplayedEpochs(trainer)
-        self._divided = divide_fit(trainer, loop_of(node))
+        _assign_loaders(trainer, node)
+        self._length = RunLength(trainer, loop_of(node))
+        self._memory = FitMemory(trainer, loop_of(node), self._length.paced)
+        remembers = self._memory.restore_callbacks()
+        self._length.begin()
+        finish = functools.partial(self._finish_before_callbacks, trainer, node)
+        self._pace = FitPace(trainer, loop_of(node), self._length, self._memory, finish)
+        self._ending = RunEnding(trainer, node, self._pace.replay, load_best=self._load_best, remembers=remembers)
         self._average.warn_if_idle(self._length.run_epochs)
-        self._length.follow_schedules()
-        self._length.show()
-        self._length.stop_if_over()
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        self._end_replay()
-        if self._average is not None and self._average.in_statistics_epoch:
+        if self.node is None or self._pace is None or self._average is None:
+            return
+        if self._average.in_statistics_epoch:
+            self._pace.is_on = False
             self._average.begin_statistics_epoch()
-        elif self.node is not None and trainer.fit_loop._combined_loader is not self._assigned:
-            self._assign(trainer, self.node)  # `reload_dataloaders_every_n_epochs` created new ones
-        if self._validation is not None:
-            self._validation.begin_epoch()
+        elif trainer.fit_loop._combined_loader is not self._pace.batches.loaders:
+            _assign_loaders(trainer, self.node)  # `reload_dataloaders_every_n_epochs` has created new ones
+            self._pace.read_new_loaders()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        self._give_interval_back()
-        if self._average is not None and not self._average.in_statistics_epoch:
-            self._memory.correct_count(is_over=self._length.is_over)
-            over = self._length.stop_if_over()
-            self._length.show(goes_on=not over)
-            self._average.epoch_ended(run_is_over=over)
+        if self.node is None or self._pace is None or self._average is None or self._average.in_statistics_epoch:
+            return
+        has_stopped_early = trainer.should_stop and self.node.should_stop
+        self._average.epoch_ended(run_is_over=self._pace.is_over or has_stopped_early)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        self._give_interval_back()
         if self._average is not None and self._average.in_statistics_epoch:
             self._average.batch_began()
 
     def on_train_batch_end(self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int) -> None:
-        """Log the loss, and end training if the run ends or this node leaves it."""
+        """Report the loss and the metrics to the node."""
         node = self.node
-        if node is None or self._replayed is None or self._ending is None or self._validation is None:
+        if node is None or self._pace is None or self._ending is None:
             return
-        if self._has_trained:
+        if not self._pace.is_on:
             node.leave_if_told()
             return
-        if loop_of(node).skipping:
-            self._replayed.begin()
-        else:
-            self._replayed.end()
-            if not (loop_of(node).agreement.is_on and trainer.enable_validation):  # else each validation decides
-                self._ending.warn_of_own_best()
+        if self._pace.replay.is_on:
+            return
+        if not (loop_of(node).agreement.is_on and trainer.enable_validation):  # else each validation decides
+            self._ending.warn_of_own_best()
         loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
         if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": _whole_loss(trainer, loss)})
-        self._memory.correct_count(is_over=self._length.is_over)
-        self._length.measure_steps()
-        self._length.catch_up()
-        self._length.show()
-        self._end_epoch_with_pass(trainer, node)
-        self._validation.after_batch()
-        node.leave_if_told()  # before a validation that would delay that
-        self._length.stop_if_over()
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        self._give_interval_back()
-        if self.node is not None and not self.node.should_stop:
+        if self.node is None or self._pace is None:
+            return
+        self._memory.validation_began()
+        self.node.leave_if_told()
+        if not self.node.should_stop:
             self._evaluating.enter_context(noticed_pause(self.node, "validation"))
 
     def on_validation_batch_end(self, trainer: Any, pl_module: Any, *_given: Any, **_more: Any) -> None:
@@ -204,88 +195,73 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
         self._evaluating.close()
-        if self.node is not None and self._ending is not None and self._replayed is not None:
-            self._replayed.needs_validation = False
-            self.node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": None})  # keeps that of training
-            self._ending.evaluated(trainer)
-            if not (loop_of(self.node).skipping or trainer.sanity_checking):
-                self._ending.warn_of_own_best()
+        if self.node is None or self._ending is None or self._pace is None:
+            return
+        self._memory.validation_ended()
+        self.node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": None})  # keeps that of training
+        self._ending.evaluated(trainer)
+        if not self._pace.replay.is_on:
+            self._ending.warn_of_own_best()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self._end_replay()
-        if self._average is not None:
-            self._average.close()
-        if self._divided is not None:
-            self._divided.close()
+        self._close()
         if self._ending is not None:
+            self._memory.been_through(self._length.progress.count)
             self._length.give_back()
             self._ending.finish(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._evaluating.close()
-        self._give_interval_back()
-        self._end_replay()
-        if self._average is not None:
-            self._average.close()
-        if self._divided is not None:
-            self._divided.close()
+        self._close()
         if self.node is not None:
+            if self._ending is not None:
+                loop_of(self.node).memory.remember(always=True)
             self.node.detach()
         if self._ending is not None:  # None: joining or dividing the data failed
             self._ending.close()
 
-    @property
-    def _has_trained(self) -> bool:
-        """Whether the Trainer is past the run's last epoch, and only computes the statistics of BatchNorm."""
-        return self._average is not None and self._average.in_statistics_epoch
+    def _close(self) -> None:
+        if self._pace is not None:
+            self._pace.close()
+            self._pace = None
+        if self._average is not None:
+            self._average.close()
+
+    def _finish_before_callbacks(self, trainer: Any, node: Node) -> None:
+        """Agree on the final model before the last validation and checkpoint, unless that model is yet to be chosen."""
+        loop = loop_of(node)
+        if not (loop.steps.detached or self._load_best or loop.host.keeps_best() or _may_load_average(trainer)):
+            loop.driver.finish(FinishReason.LAST_EPOCH)
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
         del loader
         return join(options.pop("model", model), optimizers, **options)
 
-    def _give_interval_back(self) -> None:
-        if self._validation is not None:
-            self._validation.give_back()
-
-    def _end_replay(self) -> None:
-        if self._replayed is not None:
-            self._replayed.end()
-
     def _come_after_others(self, trainer: Any) -> None:
         """Move this callback behind those that change the weights at the end, for example to a moving average.
 
-        Early stopping and checkpoints stay behind this callback, so that it can switch them off in time in an epoch
-        that the run has trained already.
+        Early stopping and checkpoints stay behind this callback, so that these see the run's final model.
         """
         last = [self, *callbacks_of(trainer, "EarlyStopping"), *callbacks_of(trainer, "Checkpoint")]
         trainer.callbacks = [*(callback for callback in trainer.callbacks if callback not in last), *last]
 
-    def _assign(self, trainer: Any, node: Node) -> None:
-        """Make the loaders yield this node's part of the data. They are restarted, as Lightning has drawn batches."""
-        loop = trainer.fit_loop
-        self._assigned = loop._combined_loader
-        self._assigned.reset()  # also ends the workers, which hold a copy of the old dataset
-        first, *others = self._assigned.flattened
-        follow_loader(node, first, int(trainer.accumulate_grad_batches))
-        for loader in others:
-            assign_loader(loader, loop_of(node), lenient=True)
-        if loop_of(node).passes.shape is None and loop.max_batches != math.inf:  # a stream's length is not this node's
-            loop.max_batches = math.inf
-            if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1.0:
-                trainer.val_check_batch = math.inf
-        iter(loop._data_fetcher)
 
-    def _end_epoch_with_pass(self, trainer: Any, node: Node) -> None:
-        """Tell Lightning if this batch was the last of the pass, which may be shorter than the loader.
+def _assign_loaders(trainer: Any, node: Node) -> None:
+    """Make the Trainer's loaders yield this node's part of the data."""
+    loaders = trainer.fit_loop._combined_loader
+    loaders.reset()  # also ends the workers, which hold a copy of the old dataset
+    first, *others = loaders.flattened
+    follow_loader(node, first, int(trainer.accumulate_grad_batches))
+    for loader in others:
+        assign_loader(loader, loop_of(node), lenient=True)
 
-        Lightning validates, and steps the schedules that count epochs, only after a batch that it knows to be the last.
-        """
-        epoch = trainer.fit_loop.epoch_loop
-        if not loop_of(node).took_last_batch() or epoch._num_ready_batches_reached():
-            return
-        epoch.batch_progress.is_last_batch = True
-        epoch.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+
+def _may_load_average(trainer: Any) -> bool:
+    """Return whether a callback may replace the weights when training ends, for example by their moving average."""
+    own = [callback for callback in trainer.callbacks if has_own_hook(callback, "on_train_end")]
+    averaging = callbacks_of(trainer, "WeightAveraging", "StochasticWeightAveraging")
+    return bool(averaging) or keeps_weights(own, trainer.lightning_module)
 
 
 def _check_internals(trainer: Any, *, load_best: bool) -> None:
@@ -332,14 +308,16 @@ class RunEnding:
     `ModelCheckpoint(monitor=...)`.
     """
 
-    def __init__(self, trainer: Any, node: Node, *, load_best: bool = False, remembers: bool = False) -> None:
+    def __init__(
+        self, trainer: Any, node: Node, replay: Replay, *, load_best: bool = False, remembers: bool = False
+    ) -> None:
         """Make the Trainer's `EarlyStopping` callbacks vote.
 
         Raises `ConfigError` for `load_best` without a `ModelCheckpoint(monitor=...)`.
 
         remembers: whether the callbacks have the state of the script's earlier start.
         """
-        self._node = node
+        self._node, self._replay = node, replay
         savers = [each for each in callbacks_of(trainer, "ModelCheckpoint") if each.monitor is not None]
         if load_best and not savers:
             raise ConfigError(
@@ -394,6 +372,8 @@ class RunEnding:
         plain = getattr(plain_type(stopper), name)
 
         def event(self_: Any, trainer: Any, module: Any) -> None:
+            if self._replay.is_on:
+                return
             before = trainer.should_stop
             plain(self_, trainer, module)
             if trainer.should_stop and not before and not self._node.should_stop:
@@ -404,48 +384,3 @@ class RunEnding:
                 self._node.withdraw_vote()
 
         return event
-
-
-class ReplayedEpochs:
-    """Switches off a Trainer's validation, checkpoints, early stopping and plateau schedulers in *replayed* epochs.
-
-    An epoch is replayed if the run has trained it already, as after a restart or a late join. The Trainer goes through
-    each such epoch with one *no-op step*, which changes nothing. So the script's own hooks run as usual, such as one
-    that unfreezes layers in epoch 2. But all these epochs have the same model: their validations would waste time, and
-    early stopping and `ReduceLROnPlateau` would take them for a lack of progress.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._restore: ExitStack | None = None
-        """Switches everything on again when it is closed; None if nothing is switched off."""
-        holders = (trainer.lightning_module, *trainer.callbacks)
-        self.needs_validation = any(
-            has_own_hook(holder, hook) for holder in holders for hook in ("on_train_epoch_start", "on_train_epoch_end")
-        )
-        """Whether a hook of the script may read a validation's metrics, and no validation has produced them yet."""
-
-    def begin(self) -> None:
-        """Switch off what a replayed epoch must not do, until `end` is called. Validation stays on if it is needed."""
-        if self._restore is not None:
-            return
-        trainer, self._restore = self._trainer, ExitStack()
-        self._hide(trainer.callbacks, callbacks_of(trainer, "Checkpoint", "EarlyStopping"))
-        if trainer.lightning_module.automatic_optimization:  # otherwise the module takes its schedulers from this list
-            configs = trainer.lr_scheduler_configs
-            self._hide(configs, [config for config in configs if config.reduce_on_plateau])
-        if not self.needs_validation:
-            self._restore.callback(setattr, trainer, "limit_val_batches", trainer.limit_val_batches)
-            trainer.limit_val_batches = 0
-
-    def end(self) -> None:
-        """Switch on again what `begin` has switched off; may be called at any time."""
-        if self._restore is not None:
-            self._restore.close()
-            self._restore = None
-
-    def _hide(self, items: list[Any], hidden: list[Any]) -> None:
-        """Remove the `hidden` items from a list until `end`; in place, as Lightning may be iterating over the list."""
-        assert self._restore is not None, "an epoch is being replayed"
-        self._restore.callback(items.__setitem__, slice(None), list(items))
-        items[:] = [item for item in items if all(item is not other for other in hidden)]

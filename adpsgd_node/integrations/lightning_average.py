@@ -8,7 +8,6 @@ never reach a target that included the added one. So the callback's last epoch i
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -16,7 +15,7 @@ from typing import Any
 import torch
 
 from adpsgd_node.integrations.lightning_package import callbacks_of
-from adpsgd_node.trainer.node import Node, loop_of
+from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.reporting.warning import warn
 
 
@@ -28,7 +27,6 @@ class FinalAverage:
         self.in_statistics_epoch = False
         self._trainer, self._node = trainer, node
         self._averaging = next(iter(callbacks_of(trainer, "StochasticWeightAveraging")), None)
-        self._batches = trainer.fit_loop.max_batches
         self._epoch, self._first_batch = ExitStack(), ExitStack()
         """Undo what holds for the statistics epoch, and what holds only until its first batch."""
         self._epochs: int = -1 if self._averaging is None else self._averaging._max_epochs
@@ -50,7 +48,7 @@ class FinalAverage:
         if averaging is None or self._epochs == -1:
             return
         done = trainer.current_epoch + 1
-        is_last = run_is_over or done >= self._epochs or loop_of(self._node).driver.last_pass_has_ended
+        is_last = run_is_over or done >= self._epochs
         if not is_last or averaging._latest_update_epoch < 0:  # before its first update, the average is untrained
             return
         averaging._max_epochs = done
@@ -58,8 +56,6 @@ class FinalAverage:
             self.in_statistics_epoch, trainer.should_stop = True, False
             loop = trainer.fit_loop
             loop.max_epochs, loop.epoch_loop.max_steps = done + 1, -1
-            if loop.max_batches == math.inf:  # the length of a stream was hidden while the nodes shared it
-                loop.max_batches = self._batches
 
     def begin_statistics_epoch(self) -> None:
         """Give the epoch that begins all batches, and no optimizer step."""

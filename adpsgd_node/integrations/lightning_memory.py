@@ -1,14 +1,18 @@
-"""Give a restarted Trainer of Lightning its count of steps, and the checkpoints and the patience of its callbacks."""
+"""Give a restarted Trainer of Lightning its step, its metrics, and the checkpoints and patience of its callbacks."""
 
 from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
+import torch
+
+from adpsgd_node.integrations.common import numbers
 from adpsgd_node.integrations.lightning_package import callbacks_of
-from adpsgd_node.integrations.step_count import StepCount, stored_data
+from adpsgd_node.integrations.paced_count import PacedCount
+from adpsgd_node.integrations.resumed_count import ResumedCount, stored_data
 from adpsgd_node.resume.plain_json import Encoder, decode
 from adpsgd_node.resume.snapshot import MAX_DATA_BYTES, Snapshot, Value
 from adpsgd_node.source.loop_data import Role
@@ -20,22 +24,46 @@ COUNTERS = ("step", "epoch")
 _PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")
 _OF_SAVER = ("best_model_score", "best_k_models", "kth_value", *_PATHS)
 _OF_STOPPER = ("best_score", "wait_count")
-_GLOBAL_STEP = ["trainer", "global_step"]
+_METRICS = ["trainer", "metrics"]
+_IS_VALIDATING = ["trainer", "is_validating"]
 
 
 class FitMemory:
     """Restores the state of one Trainer, and keeps it from here on. A Trainer with a `ckpt_path` has its state."""
 
-    def __init__(self, trainer: Any, loop: Loop) -> None:
-        self.count = StepCount(loop)
+    def __init__(self, trainer: Any, loop: Loop, paced: PacedCount) -> None:
+        """Read the stored count and metrics. All ranks must call this."""
+        self.resumed = ResumedCount(loop, paced)
+        self._paced = paced
         self._trainer = trainer
         self._loop = loop
         self._savers = callbacks_of(trainer, "ModelCheckpoint")
         self._best_savers = [saver for saver in self._savers if saver.monitor not in (None, *COUNTERS)]
         self._newest_savers = [saver for saver in self._savers if saver not in self._best_savers]
         self._stoppers = callbacks_of(trainer, "EarlyStopping")
-        self._is_automatic = trainer.lightning_module.automatic_optimization
-        self._snapshot = loop.memory.follow_trainer(self._capture)
+        self._count = 0
+        self._is_validating = False
+        snapshot = self._snapshot = loop.memory.follow_trainer(self._capture)
+        self.resumed.resume(snapshot)
+        self.stored_position = paced.position(self.resumed.stored)
+        """The samples for which the stored count stands."""
+        self.was_validating = bool(stored_data(snapshot, _IS_VALIDATING))
+        """Whether the earlier start has ended in the validation of the step after its stored count."""
+        stored = stored_data(snapshot, _METRICS, {})
+        self.metrics = {name: torch.tensor(float(text)) for name, text in stored.items()}
+        """The Trainer's `callback_metrics` after its last validation."""
+        trainer.callback_metrics.update(self.metrics)
+
+    def been_through(self, count: int) -> None:
+        """Note that the Trainer has logged, validated and saved all that belongs to so many steps."""
+        self._count, self._is_validating = count, False
+
+    def validation_began(self) -> None:
+        self._is_validating = True
+
+    def validation_ended(self) -> None:
+        self.metrics = numbers(self._trainer.callback_metrics)
+        self._loop.memory.is_due = True  # so that a start after a kill does not repeat this validation
 
     def restore_callbacks(self) -> bool:
         """Restore each `ModelCheckpoint` and `EarlyStopping`; return whether they have got their best scores."""
@@ -58,21 +86,6 @@ class FitMemory:
                 vars(saver).update(state)
         return any(value.is_of_best for value in snapshot.values) and self._restore_best(snapshot, states)
 
-    def restore_count(self) -> None:
-        """Give the Trainer the `global_step` that it had, and its loggers their step."""
-        has_own_count = self._trainer.ckpt_path or self._trainer.global_step
-        if not has_own_count:
-            self._set_count(self.count.resume(self._snapshot))
-
-    def correct_count(self, *, is_over: Callable[[], bool]) -> None:
-        """Correct the count after a batch or an epoch, and prevent a second checkpoint under an earlier number."""
-        if not (self.count.is_held or self.count.is_repeating):
-            return
-        self._set_count(self.count.correct(self._steps(), is_over=is_over))
-        if self.count.is_held or self.count.is_repeating:
-            for saver in self._savers:
-                saver._last_global_step_saved = self._trainer.global_step
-
     def _restore_best(self, snapshot: Snapshot, states: dict[str, dict[str, Any]]) -> bool:
         def has_files() -> int:
             try:
@@ -94,41 +107,18 @@ class FitMemory:
             vars(stopper).update(states.get(stopper.state_key, {}))
         return True
 
-    def _steps(self) -> int:
-        """Return the count. With manual optimization, that is of batches, as `global_step` counts each optimizer."""
-        if self._is_automatic:
-            return int(self._trainer.global_step)
-        return int(self._trainer.fit_loop.epoch_loop.batch_progress.total.processed)
-
-    def _set_count(self, count: int) -> None:
-        if not (change := count - self._steps()):
-            return
-        epoch_loop = self._trainer.fit_loop.epoch_loop
-        epoch_loop._batches_that_stepped += change  # the step of the loggers
-        if self._is_automatic:
-            _advance(epoch_loop.automatic_optimization.optim_progress.optimizer.step.total, change)
-            return
-        _advance(epoch_loop.batch_progress.total, change)
-        batches = self.count.stored.steps
-        steps_per_batch = stored_data(self._snapshot, _GLOBAL_STEP, batches) / batches if batches else 1
-        global_step = round(count * steps_per_batch)
-        _advance(epoch_loop.manual_optimization.optim_step_progress.total, global_step - self._trainer.global_step)
-
     def _capture(self) -> list[Value]:
-        if self.count.is_repeating and self._snapshot is not None:
+        if self._snapshot is not None and self._paced.position(self._count) < self.stored_position:
             return self._snapshot.values
+        metrics = {name: str(float(value)) for name, value in self.metrics.items()}  # JSON has no NaN
         return [
-            self.count.capture(self._steps()),
-            Value(place=_GLOBAL_STEP, role=Role.HISTORY.value, data=self._trainer.global_step),
+            *self.resumed.capture(self._count),
+            Value(place=_IS_VALIDATING, role=Role.HISTORY.value, data=self._is_validating),
+            Value(place=_METRICS, role=Role.HISTORY.value, data=metrics),
             *_values(self._newest_savers, _OF_SAVER, Role.HISTORY),
             *_values(self._best_savers, _OF_SAVER, Role.DECIDED),
             *_values(self._stoppers, _OF_STOPPER, Role.DECIDED),
         ]
-
-
-def _advance(tracker: Any, change: int) -> None:
-    """Add to all counts of one of Lightning's trackers, such as `ready` and `completed`."""
-    vars(tracker).update({name: count + change for name, count in vars(tracker).items()})
 
 
 def _values(callbacks: list[Any], names: tuple[str, ...], role: Role) -> Iterator[Value]:

@@ -304,7 +304,9 @@ class StepHooks:
                 if self._round is not None and around:
                     is_last = self._round.nest(ordinal, around[0])
                 else:
-                    if self._round is None or not self._round.under_way:
+                    # A round may begin at the end of a dry iteration, and go on in a real one.
+                    turns_real = self._is_dry and not ITERATIONS.step_is_dry
+                    if self._round is None or not self._round.under_way or turns_real:
                         self._no_op = self._begin()
                         self._is_dry = self._no_op and ITERATIONS.is_on and ITERATIONS.step_is_dry
                     is_last = self._round is None or self._round.completes(ordinal)

@@ -18,6 +18,8 @@ class TrainerDriver(BaseDriver):
         """epoch: the epoch at which the Trainer begins."""
         super().__init__(loop)
         self.epoch = epoch
+        self.rounds = 0
+        """The rounds of optimizer steps that have ended, dry ones included."""
         self._length: Callable[[], int] | None = None
 
     def start(self, shown: int, *, jumps: bool) -> None:
@@ -32,6 +34,9 @@ class TrainerDriver(BaseDriver):
         count, self.target_is_open = self.loop.host.target_steps, True
         self._length = self.loop.in_samples(count, reference=True) if count else samples
         self.update_target()
+
+    def after_step(self) -> None:
+        self.rounds += 1
 
     def update_target(self) -> None:
         if self._length is None:

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 from adpsgd_node.integrations import lightning
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer import division
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from support.framework_trainers import lightning_trainer, transformers_trainer
 
 pytestmark = pytest.mark.extended
@@ -189,15 +190,25 @@ class Module(LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.rows = Rows()
+        self.parts: list[int] = []
 
     def training_step(self, batch: torch.Tensor) -> torch.Tensor:
         return self.rows(batch)["loss"]
 
     def on_before_optimizer_step(self, optimizer: Any) -> None:
-        self.rows.note()
+        if not ITERATIONS.is_dry:
+            self.rows.note()
+            self.parts.append(self.trainer.callbacks[0].node._loop.division.part or WHOLE)
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def assert_weights_of_parts(module: Module) -> None:
+    """As on one machine, the rows of an epoch's short last step get no more weight than the others."""
+    for step, part in zip(module.rows.steps, module.parts, strict=True):
+        assert list(step.values()) == pytest.approx([1 / part] * len(step))
+        assert len(step) == part or len(step) <= ROWS % WHOLE
 
 
 @pytest.mark.parametrize("limit", [{"max_epochs": 2}, {"max_steps": 22}])
@@ -206,9 +217,9 @@ def test_the_steps_of_lightning_have_one_machines_gradient_counter_and_files(run
     saver = ModelCheckpoint(tmp_path / "saved", "{step}", every_n_train_steps=10, save_top_k=-1)
     trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), saver, accumulate_grad_batches=WHOLE, **limit)
     trainer.fit(module := Module(), DataLoader(range(ROWS)))
-    assert_two_epochs_in_parts(module.rows.steps)
-    for step in module.rows.steps:
-        assert list(step.values()) == pytest.approx([1 / len(step)] * len(step))
+    assert sorted(row for step in module.rows.steps for row in step) == sorted(2 * list(range(ROWS)))
+    assert module.parts == list(itertools.islice(itertools.cycle(PARTS), len(module.parts)))
+    assert_weights_of_parts(module)
     assert sorted(path.name for path in (tmp_path / "saved").glob("*.ckpt")) == ["step=10.ckpt", "step=20.ckpt"]
     assert (trainer.global_step, type(trainer.accumulate_grad_batches)) == (22, int)
 
@@ -276,9 +287,8 @@ def test_a_module_has_exact_parts_or_returns_to_whole_steps(run, tmp_path, said,
     trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), accumulate_grad_batches=WHOLE)
     trainer.fit(module := kind(), DataLoader(range(ROWS)))
     assert [reason in line for line in said] == [True] * bool(reason), said
-    steps = module.rows.steps[5:-1]
-    assert min(map(len, steps)) == (WHOLE if reason else 1)
-    assert [sum(step.values()) for step in steps] == pytest.approx([1] * len(steps))
+    assert min(module.parts[5:]) == (WHOLE if reason else 1)
+    assert_weights_of_parts(module)
 
 
 def test_a_scheduled_accumulation_is_not_divided_and_says_why(run, tmp_path, said) -> None:

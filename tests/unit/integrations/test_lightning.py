@@ -21,6 +21,7 @@ import adpsgd_node
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from support.folder_lock import held_by_another_node
 from support.framework_trainers import lightning_trainer
 
@@ -32,11 +33,16 @@ class Net(LightningModule):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(1, 4), nn.Linear(4, 1))
         self.seen: list[int] = []
+        """The rows of the iterations that were not dry."""
+        self.rates: list[float] = []
+        """The learning rate of each iteration, dry ones included."""
         self.schedule, self.interval = schedule, interval
 
     def training_step(self, batch: Any) -> torch.Tensor:
         x = batch[0] if isinstance(batch, list | tuple) else batch
-        self.seen.extend(x.reshape(len(x), -1)[:, 0].int().tolist())
+        self.rates.append(self.trainer.optimizers[0].param_groups[0]["lr"])
+        if not ITERATIONS.is_dry:
+            self.seen.extend(x.reshape(len(x), -1)[:, 0].int().tolist())
         return self.layers(x.reshape(-1, 1) / 1000).square().mean()
 
     def configure_optimizers(self) -> Any:
@@ -86,7 +92,7 @@ def test_schedules_made_from_the_trainers_length_have_the_runs(run, tmp_path, no
     daemon = run(target_samples=400, place=DataParallelRank(0, nodes))
     model = Net(lambda o, trainer: lr_scheduler.OneCycleLR(o, 0.3, total_steps=trainer.estimated_stepping_batches))
     fit(tmp_path, model, loader())
-    assert daemon.rates == pytest.approx(expected[::nodes])
+    assert (model.rates, len(daemon.rates)) == (pytest.approx(expected), 40 // nodes)
 
 
 def test_a_function_of_the_users_own_has_the_runs_length(run, tmp_path) -> None:
@@ -105,8 +111,8 @@ def test_a_function_of_the_users_own_has_the_runs_length(run, tmp_path) -> None:
 def test_schedules_by_the_epoch_count_the_runs_epochs(run, tmp_path, nodes, rows, limits) -> None:
     expected = rates_on_one_machine(lambda o: lr_scheduler.StepLR(o, 2), 24, every=4)
     daemon = run(target_samples=240, place=DataParallelRank(0, nodes))
-    fit(tmp_path, Net(lambda o, _: lr_scheduler.StepLR(o, 2), "epoch"), loader(rows), **limits)
-    assert daemon.rates == pytest.approx(expected[::nodes])
+    fit(tmp_path, model := Net(lambda o, _: lr_scheduler.StepLR(o, 2), "epoch"), loader(rows), **limits)
+    assert (model.rates, len(daemon.rates)) == (pytest.approx(expected), 24 // nodes)
 
 
 @pytest.mark.parametrize("interval", ["step", "epoch"])
@@ -156,7 +162,8 @@ def test_a_module_that_can_be_asked_once_keeps_its_schedule(run, tmp_path) -> No
     assert daemon.rates == pytest.approx([0.1 * (1 - step / 100) for step in range(100)])
 
 
-def test_a_module_without_a_schedule_is_asked_once(run, tmp_path) -> None:
+@pytest.mark.parametrize(("schedule", "epochs"), [(None, 1000), (lambda o, _: lr_scheduler.StepLR(o, 2), 1)])
+def test_a_module_without_a_schedule_to_shorten_is_asked_once(run, tmp_path, schedule, epochs: int) -> None:
     run(target_samples=100)
     asked = []
 
@@ -165,7 +172,7 @@ def test_a_module_without_a_schedule_is_asked_once(run, tmp_path) -> None:
             asked.append(1)
             return super().configure_optimizers()
 
-    fit(tmp_path, Counted(), loader())
+    fit(tmp_path, Counted(schedule), loader(), max_epochs=epochs)
     assert len(asked) == 1
 
 
@@ -222,11 +229,11 @@ def test_loaders_that_are_made_anew_are_assigned(run, tmp_path) -> None:
         def train_dataloader(self) -> Any:
             return DataLoader(Stream(), 400)
 
-    run(target_samples=12_000, place=DataParallelRank(1, 2))
+    daemon = run(target_samples=12_000, place=DataParallelRank(1, 2))
     model = Reloading()
     fit(tmp_path, model, None, reload_dataloaders_every_n_epochs=1)
-    assert len(model.seen) == 6000
-    assert all(row % 2 == 1 for row in model.seen)
+    assert daemon.samples == 6000
+    assert all(row % 2 == 1 for row in model.seen[:6000])
 
 
 class Batches:
@@ -346,7 +353,8 @@ def test_a_limit_below_the_target_counts_the_runs_steps(run, tmp_path, limits: d
     model = Net(lambda o, trainer: lr_scheduler.LinearLR(o, 1.0, 0.0, trainer.estimated_stepping_batches))
     with pytest.warns(RuntimeWarning, match=r"max_\w+=40? ends the training after 40 steps .* target is 10000 steps"):
         fit(tmp_path, model, loader(), **limits)
-    assert daemon.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)])
+    assert model.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(40)])
+    assert len(daemon.rates) == pytest.approx(20, abs=1)
 
 
 @pytest.mark.parametrize("max_epochs", [4, 1000])
@@ -411,7 +419,6 @@ def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_step
             return optimizers, [lr_scheduler.LinearLR(optimizers[0], 1.0, 0.0, 40)]
 
         def training_step(self, batch: Any) -> None:
-            self.rates.append(self.lr_schedulers().get_last_lr()[0])
             self.zero_grad()
             self.manual_backward(super().training_step(batch))
             for optimizer in self.optimizers():
@@ -423,9 +430,9 @@ def test_with_manual_optimization_the_limit_and_the_schedule_count_the_runs_step
             daemon.model_buffer.header.target_samples = daemon.model_buffer.header.script_target
 
     daemon, model = run(place=DataParallelRank(0, 2)), Manual()
-    model.automatic_optimization, model.rates = False, []
+    model.automatic_optimization = False
     fit(tmp_path, model, loader(), TakeTarget(), **limits)
-    assert model.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(0, 40, 2)], abs=0.003)
+    assert model.rates == pytest.approx([0.1 * (1 - step / 40) for step in range(40)])
 
 
 @pytest.mark.parametrize("accumulation", [1, 4])

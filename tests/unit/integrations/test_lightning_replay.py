@@ -89,8 +89,8 @@ def test_early_stopping_does_not_vote_before_min_epochs(run, tmp_path):
 
 
 def test_min_steps_does_not_keep_a_node_going_after_the_runs_end(run, tmp_path):
-    run(target_samples=400, place=DataParallelRank(0, 2))
-    trainer, _ = fit(tmp_path, Net(), AdpsgdCallback(), min_steps=40, max_steps=40)
+    run(target_samples=200, place=DataParallelRank(0, 2))
+    trainer, _ = fit(tmp_path, Net(), AdpsgdCallback(), min_steps=40)
     assert (trainer.global_step, trainer.min_steps) == (20, 40)
 
 
