@@ -43,11 +43,8 @@ class ForeignUpdates:
             raise ConfigError(
                 "--auto cannot follow this script: its parameters change between backward passes, but no optimizer of "
                 "torch.optim makes a step. Nodes can exchange their models only at the steps of such an optimizer, and "
-                "not at those of fastai or Keras, or at an update such as `p -= lr * p.grad`. In a loop of your own, "
-                "train with a subclass of torch.optim.Optimizer. If a library runs the loop, giving it such an "
-                "optimizer is not enough: its own loader and schedule would not follow the run, and the model would be "
-                "worse than on one machine. Train the model in a plain loop with torch's DataLoader, optimizer and "
-                "scheduler, or with a Trainer of Lightning or Transformers"
+                "not at those of fastai or Keras, or at an update such as `p -= lr * p.grad`. Train with a subclass "
+                "of torch.optim.Optimizer, in a plain loop or with a Trainer of Lightning or Transformers"
             )
         self._watched = [(weakref.ref(one), _first_values(one).clone()) for one in _last_parameters(losses)]
 

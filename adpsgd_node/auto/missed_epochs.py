@@ -42,8 +42,6 @@ class MissedEpochs:
         self._end = 0
         """The epoch after the last one that the script has had, or missed."""
         self._updated_s, self._is_updated = -math.inf, True
-        self._has_trained = False
-        """Whether the script has had an epoch since it last started."""
         self._read()
         # A killed script has not stored its last epochs.
         self._end = max(self._end, loop.check.epoch_before_restart, loop.restored.saved_epochs or 0)
@@ -52,10 +50,7 @@ class MissedEpochs:
         """Note a training pass, as the next pass begins. May be called again for the same pass."""
         if this.no_op or this.shape is None or this.epoch < self._end:
             return
-        # A loop that counts steps jumps over epochs all the time, but not over the steps at which it validates.
-        has_jumped = self._has_trained and self._loop.driver.jumps_to_epoch()
-        has_missed = not has_jumped and self._note_gap(this.epoch)
-        self._has_trained = True
+        has_missed = self._note_gap(this.epoch)
         self._end, self._is_updated = this.epoch + 1, False
         if has_missed or time.monotonic() - self._updated_s >= UPDATE_S:
             self._update()

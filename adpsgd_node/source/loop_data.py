@@ -7,7 +7,7 @@
 | `HISTORY` | `losses`                                    | the loop adds to it, and never empties it               |
 | `OTHER`   | the last two checkpoints, a smoothed loss   | an epoch reads what the epoch before has left in it     |
 
-Whatever else changes in each step is left alone: counters, schedules and readers of data follow the run by other means.
+Whatever else changes in each step is left alone: a replay computes counters and schedules rightly.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class LoopData:
     def __init__(self, counters: Collection[str], *, by_epochs: bool) -> None:
         """Read the loop.
 
-        counters: the last names of the variables that follow the run.
+        counters: the last names of the variables that count the script's steps.
         by_epochs: whether a restarted script goes through each epoch, and so can get its data back at the same one.
         """
         self.counters, self._code = counters, LoopCode()

@@ -102,7 +102,7 @@ class LoopDriver(abc.ABC):
         """Note that a training pass has no further batch."""
 
     def explains_rate(self) -> bool:
-        """Return whether a rate that the script has just changed by hand follows the run, or has got a warning."""
+        """Return whether a rate that the script has just changed by hand follows the run."""
         return False
 
     def counted(self) -> tuple[int, frozenset[str]]:

@@ -43,8 +43,6 @@ class LoopLength:
         self.depth = stack.depth_of(reading)
         """Number of loops around the `for` loop over the loader; None if no such loop takes the batches."""
         self.has_pass_in_each_round = self.depth is not None or (bool(reading) and stack.begins_pass_in_each_round())
-        self.around_step = {loop.key for loop in stack.loops}
-        """The keys of the loops around the optimizer step."""
         self.outermost = stack.loops[0].key if stack.loops else None
         self.whole_training = None if not stack.loops or trains_again(stack.frames) else self.outermost
         """The key of the loop after which the script does not train again; None if that is not plain."""

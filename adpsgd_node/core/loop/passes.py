@@ -153,8 +153,6 @@ class Pass:
     """Whether the pass has run to its end, as opposed to being left by a `break`."""
     dropped: bool = False
     """Whether the pass's assigned samples were put back. If the loop goes on with the pass, it gets padding."""
-    weights: dict[int, float] = field(default_factory=dict)
-    """How many batches of a whole step each batch stands for, by the number of the batch from which on that holds."""
 
     @property
     def pending(self) -> int:
@@ -171,13 +169,6 @@ class Pass:
         if not self.batches or (self.shape is None and not self.after_end):
             return False
         return self.batches[self.taken and self.taken - 1].kind is Kind.NO_OP
-
-    def weights_of(self, count: int) -> list[float]:
-        """Return the weight of each of the first `count` batches, which is more than 1 in a divided step."""
-        weights = [1.0]
-        for number in range(count):
-            weights.append(self.weights.get(number, weights[-1]))
-        return weights[1:]
 
     def repeats_after(self, count: int) -> range:
         """Return the positions of the repeats that must follow the first `count` batches; empty if there are none.
@@ -258,8 +249,6 @@ class Passes:
         passes, so gradients are counted, too. A GAN's critic gets several gradients for each batch, so the optimizer
         with the fewest decides.
         """
-        self._weight = 1.0
-        """The weight of a batch in the present step; see `Pass.weights`."""
         self._last_step_batches = 0
         self._backward_for_each = False
         """Whether the script's steps are known to have a backward pass for each of their batches."""
@@ -291,9 +280,6 @@ class Passes:
 
     def divide(self, part: int, whole: int) -> None:
         """Note that the next steps have `part` of the script's `whole` number of batches; both are 0 if not known."""
-        self._weight = whole / part if part else 1.0
-        if self.current is not None:
-            self.current.weights[self.current.counted] = self._weight
         if self.sizes and (self.part or part < whole):
             self.part = part
             self.expect(None, whole)
@@ -373,7 +359,6 @@ class Passes:
         self.current = this
         self._candidates.remove(this)
         this.trains, self.trained = True, self.trained + 1
-        this.weights[0] = self._weight
 
     def step(self, *, no_op: bool) -> int | None:
         """Count the step that has ended, and return its samples; None if its batches are from no pass.

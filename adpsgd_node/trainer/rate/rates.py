@@ -75,8 +75,6 @@ class Rates:
         """
         self.by_progress = False
         """Whether the script has named a scheduler of another class, so that rates set by hand cause no warning."""
-        self.counts_own_steps = False
-        """Whether the script was seen to set a rate by its own steps."""
         self.has_all_iterations = False
         """Whether the script calls its schedulers in the steps of other nodes, too, so that none needs to be moved."""
         self.has_plateau = False
@@ -284,7 +282,6 @@ class Rates:
         """Warn if the script has changed a rate by its own count of steps."""
         if (optimizer := self._by_own_steps()) is None or self._check.driver.explains_rate():
             return
-        self.counts_own_steps = True
         self._warn(
             f"the learning rate of {type(optimizer).__name__} is set by hand, or by a scheduler that adpsgd-node "
             f"cannot follow, so it counts this node's steps, and the schedule ends half-way: compute the learning rate "

@@ -22,7 +22,7 @@ def test_updates_of_the_parameters_are_refused_within_the_first_steps(accumulati
         for _ in range(accumulation):
             backward(watch, model, torch.ones(2))
         model.weight.data -= 0.01 * model.weight.grad  # autograd does not see this change
-    with pytest.raises(ConfigError, match=r"no optimizer of torch\.optim makes a step.*optimizer is not enough"):
+    with pytest.raises(ConfigError, match=r"no optimizer of torch\.optim makes a step.*subclass of torch"):
         backward(watch, model, torch.ones(2))
 
 
