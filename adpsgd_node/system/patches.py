@@ -77,8 +77,8 @@ class Patch(enum.Enum):
     )
     DRY_BACKWARD = (
         Scope.ALL,
-        "`torch.autograd.backward` and `torch.autograd.grad`",
-        "leave these out in a dry iteration, and weight the real micro-batches of a divided step",
+        "`torch.autograd.backward`, `torch.autograd.grad` and `Tensor.retain_grad`",
+        "leave the backward pass out in a dry iteration, and weight the real micro-batches of a divided step",
     )
     DRY_SCALER = Scope.ALL, "`unscale_`, `step` and `update` of GradScaler", "keep the scale in a dry step"
     DRY_CLIPPING = Scope.ALL, "`clip_grad_norm_` and `clip_grad_value_`", "return the last real norm in a dry step"

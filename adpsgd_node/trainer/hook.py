@@ -363,7 +363,8 @@ class StepHooks:
             if self._rates.are_set:
                 self._rates.restore()
             try:
-                counts = self._is_dry or self._count_skipped or skipped.counts(optimizer)
+                keeps_round = self._round is not None and ITERATIONS.is_on  # see `Iterations.count_skipped`
+                counts = self._is_dry or keeps_round or self._count_skipped or skipped.counts(optimizer)
                 if counts and (self._round is None or self._round.step(ordinal)):
                     if ITERATIONS.is_on:
                         ITERATIONS.step_ended()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from adpsgd_node.trainer.data.data_sums import sampled_inputs
-from adpsgd_node.trainer.dry.calls import Call
+from adpsgd_node.trainer.dry.computing import Call
 from adpsgd_node.trainer.reporting.warning import log_decision
 
 EQUAL_ITERATIONS = 8

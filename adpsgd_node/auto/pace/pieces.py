@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from adpsgd_node.trainer.dry.calls import Call
+from adpsgd_node.trainer.dry.computing import Call
 from adpsgd_node.trainer.dry.structures import tensors_in
 from adpsgd_node.trainer.randomness import random_states
 

@@ -21,7 +21,7 @@ MAX_EVENTS = 200_000
 
 _USES = frozenset(
     getattr(function, "__wrapped__", function).__code__
-    for function in (nn.Module.__call__, nn.Module.eval, nn.Module.state_dict, nn.Module.__setstate__)
+    for function in (nn.Module._call_impl, nn.Module.eval, nn.Module.state_dict, nn.Module.__setstate__)
 )
 """The code of a forward pass, of its preparation, of a checkpoint, and of a deep copy."""
 _FILES_THAT_USE = frozenset({torch.serialization.__file__})

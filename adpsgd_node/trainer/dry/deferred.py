@@ -7,7 +7,7 @@ dry iteration returns a `Deferred`, which has a shape and a type, and becomes th
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import torch
@@ -29,25 +29,29 @@ _RESHAPING = frozenset(
 )
 _INDICES = (int, slice, type(None), type(...))
 
+CHECKED_ORIGINS = 3
+"""The calls in which a deferred argument is compared by its values, before its origin is believed."""
+
 
 class Deferred(Tensor):
     """A tensor that `produce` returns when it is needed."""
 
-    is_repeated: bool
-    """Whether its values are those of the remembered call, apart from their arrangement."""
+    origin: Hashable
+    """The remembered output whose values it has, and how it selects and arranges them; None if it may have others."""
     _produce: Callable[[], Tensor]
 
     @staticmethod
-    def __new__(cls: Any, like: Any, produce: Callable[[], Tensor], *, is_repeated: bool, **changed: Any) -> Any:
+    def __new__(cls: Any, like: Any, produce: Callable[[], Tensor], *, origin: Hashable = None, **changed: Any) -> Any:
         """like: has the shape, dtype, device and `requires_grad` of the tensor. changed: replaces some of these."""
         fields = {"dtype": like.dtype, "device": like.device, "requires_grad": like.requires_grad} | changed
         deferred = Tensor._make_wrapper_subclass(cls, fields.pop("shape", like.shape), **fields)
-        deferred.is_repeated, deferred._produce = is_repeated, functools.cache(produce)
+        deferred.origin = origin
+        deferred._produce = functools.cache(functools.partial(_produced, produce, fields["requires_grad"]))
         return deferred
 
     def value(self) -> Tensor:
         """Return the true tensor. The script may change that in place, so it no longer counts as repeated."""
-        self.is_repeated = False
+        self.origin = None
         return self._produce()
 
     @classmethod
@@ -58,9 +62,8 @@ class Deferred(Tensor):
                 return function(*args, **kwargs)
         if args and type(args[0]) is cls and (changed := _change_by(function, args, kwargs)) is not None:
             source = args[0]
-            return cls(
-                source, lambda: function(source.value(), *args[1:], **kwargs), is_repeated=source.is_repeated, **changed
-            )
+            origin = source.origin and (source.origin, function, _selection(function, args[1:], kwargs))
+            return cls(source, lambda: function(source.value(), *args[1:], **kwargs), origin=origin, **changed)
         return function(*resolved(args), **resolved(kwargs))
 
     @classmethod
@@ -72,6 +75,38 @@ class Deferred(Tensor):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return self.value().__deepcopy__(memo)  # type: ignore[no-untyped-call]
+
+
+class Origins:
+    """Tells whether a call gets the same part of the same output in each iteration. A script may take turns."""
+
+    def __init__(self) -> None:
+        self._origins: dict[Hashable, Hashable] = {}
+        self._counts: dict[Hashable, int] = {}
+
+    def is_steady(self, argument: Hashable, deferred: Deferred) -> bool:
+        """Return whether a deferred tensor stands for what this argument was in the remembered call."""
+        if deferred.origin is None:
+            return False
+        if self._origins.setdefault(argument, deferred.origin) != deferred.origin:
+            self._origins[argument] = None
+            return False
+        self._counts[argument] = self._counts.get(argument, 0) + 1
+        return self._counts[argument] > CHECKED_ORIGINS
+
+
+def _produced(produce: Callable[[], Tensor], requires_grad: bool) -> Tensor:
+    """The script may first use a tensor without gradients, as for an accuracy, and then for its loss."""
+    with torch.inference_mode(False), torch.set_grad_enabled(requires_grad):
+        return produce()
+
+
+def _selection(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    """Return what a reshaping call does, without the sizes, which differ between batches and show in the shape."""
+    if function is Tensor.__getitem__:
+        indices = args[0] if isinstance(args[0], tuple) else args
+        return repr([(index.start, index.step) if isinstance(index, slice) else index for index in indices])
+    return "" if function.__name__ in ("view", "reshape") else repr((args, kwargs))
 
 
 def resolved(value: Any) -> Any:

@@ -18,7 +18,8 @@ _WITHOUT_EFFECTS = ("torch.", "adpsgd_node.", "transformers.", "peft.", "acceler
 """Packages whose forward hooks only serve the call itself, as those of FSDP2 and of gradient checkpointing do."""
 _OF_EACH_MODULE = frozenset(vars(nn.Module()))
 
-Attributes = list[tuple[nn.Module, str, Any]]
+Attributes = list[tuple[nn.Module, str, Any, bool]]
+"""Each has its module, its name, its `_reading`, and whether any change of it is an effect."""
 
 
 class Effects:
@@ -28,8 +29,12 @@ class Effects:
         self.has_parameters = False
         self.is_trained = False
         """Whether the run trains any of the module's parameters."""
+        self.has_other_parameters = False
+        """Whether any of them needs a gradient, although the run does not train it."""
         self._calls = 0
         self._has_seen_effect = False
+        self._counts_calls = False
+        """Whether the last checked call has added 1 to a number, or an entry to a list."""
         self._hook_tables: list[dict[int, Any]] = []
 
     def before_call(self, module: nn.Module, trained: Collection[int]) -> Attributes:
@@ -40,26 +45,38 @@ class Effects:
         self._calls += 1
         if self._calls.bit_count() > 1 and self._calls % CHECK_EVERY:
             return []
-        parameters = [id(parameter) for parameter in module.parameters()]
+        parameters = list(module.parameters())
         self.has_parameters = bool(parameters)
-        self.is_trained = any(map(trained.__contains__, parameters))
+        self.is_trained = any(id(parameter) in trained for parameter in parameters)
+        self.has_other_parameters = any(one.requires_grad and id(one) not in trained for one in parameters)
+        # `torch.func.functional_call` puts other tensors in place of the parameters. They are inputs of the call.
+        self._has_seen_effect |= not all(isinstance(parameter, nn.Parameter) for parameter in parameters)
         parts = list(module.modules())
         everywhere = nn.modules.module._global_forward_hooks, nn.modules.module._global_forward_pre_hooks
         own = (table for part in parts for table in (part._forward_hooks, part._forward_pre_hooks))
         self._hook_tables = [*everywhere, *own]
         fields = ((part, name, value) for part in parts for name, value in vars(part).items())
         attributes = [field for field in fields if field[1] not in _OF_EACH_MODULE]
-        if not self.has_parameters:  # such as a metric, whose state changes with each call
-            return [(part, name, _reading(value)) for part, name, value in attributes]
-        # A script that empties an attribute between two calls takes something from it, such as an auxiliary loss.
-        return [(part, name, _reading(value)) for part, name, value in attributes if _is_empty(value)]
+        # A module without parameters may be a metric, whose state changes with each call. And a script that empties an
+        # attribute between two calls takes something from it, such as an auxiliary loss.
+        return [
+            (part, name, _reading(value), must_stay)
+            for part, name, value in attributes
+            if (must_stay := not self.has_parameters or _is_empty(value)) or type(value) in (int, list)
+        ]
 
     def after_call(self, attributes: Attributes) -> None:
-        self._has_seen_effect |= any(_reading(vars(part).get(name)) != before for part, name, before in attributes)
+        self._counts_calls = False
+        for part, name, before, must_stay in attributes:
+            after = _reading(vars(part).get(name))
+            if must_stay:
+                self._has_seen_effect |= after != before
+            else:
+                self._counts_calls |= after == before + 1
 
     def allow_repeating(self) -> bool:
         """Return whether a call may be left out. A hook of the script may collect features in each call."""
-        if self._has_seen_effect:
+        if self._has_seen_effect or self._counts_calls:
             return False
         hooks = itertools.chain.from_iterable(table.values() for table in filter(None, self._hook_tables))
         return all(_origin(hook).startswith(_WITHOUT_EFFECTS) for hook in hooks)

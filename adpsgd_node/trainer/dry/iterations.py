@@ -7,25 +7,31 @@ backward pass. Between iterations, and before `start`, everything runs as under 
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from adpsgd_node.trainer.dry.calls import Call, Calls, Site
+from adpsgd_node.trainer.dry.calls import Calls, Site
+from adpsgd_node.trainer.dry.computing import KEPT_BUFFERS, Call, restore_buffers
 from adpsgd_node.trainer.dry.generators import Generators
-from adpsgd_node.trainer.dry.gradients import Grad, LeafGradients, StandIns, other_leaves, true_gradients
+from adpsgd_node.trainer.dry.gradients import Grad, LeafGradients, StandIns, give_retained, other_leaves, true_gradients
+from adpsgd_node.trainer.dry.graphs import free_activations, listed, nodes_behind
+from adpsgd_node.trainer.no_op_step import NoOpStep
 from adpsgd_node.trainer.own_generators import OwnGenerator
 from adpsgd_node.trainer.weighted_backward import backward_with
 
 MAX_KNOWN_BACKWARDS = 64
 """Most kinds of backward pass for which it is remembered that they reach only parameters."""
+LONG_GRAPH = 256
+"""Only a graph with more nodes is remembered so, as searching it in each dry iteration would take long."""
+
+_BACKWARD_OPTIONS = ("grad_tensors", "retain_graph", "create_graph", "grad_variables", "inputs")
 
 
 class Listener(Protocol):
@@ -79,8 +85,12 @@ class Iterations:
         """Whether the present real iteration is remembered, and whether it has freed what the last one has left."""
         self._has_real_backward = self._has_dry_backward = self._has_stepped = False
         """These describe the present step, and stay as they are after it until the next one begins."""
-        self._is_in_backward = False
-        self._steps_at_backward = 0
+        self._is_open = self._watches_losses = self._is_in_backward = False
+        """`_is_open`: whether an iteration has begun, and has not ended."""
+        self._has_stray_backward = False
+        """Whether the backward passes since the last step were outside any iteration, as in a validation."""
+        self._steps_at_other_step = 0
+        self._retained: list[Tensor] = []
         self._leaf_gradients = LeafGradients()
         self._sites: list[Site] = []
         self._plain_backwards: set[tuple[Site, ...]] = set()
@@ -92,12 +102,13 @@ class Iterations:
         """Begin to follow the training of a model in this thread. repeats_calls: False computes each call."""
         self.stop()
         self._model, self._optimizers, self._repeats_calls = model, optimizers, repeats_calls
-        self._thread = threading.get_ident()
-        self._generators = Generators({parameter.device for parameter in model.parameters() if not parameter.is_meta})
+        self._thread, self._steps_at_other_step = threading.get_ident(), -1
+        devices = list(dict.fromkeys(parameter.device for parameter in model.parameters() if not parameter.is_meta))
+        self._generators = Generators(devices)
         self._stand_ins = StandIns(optimizers)
         self._trained = set()
         self._note_parameters()
-        self.calls = Calls(self._trained, self._generators)
+        self.calls = Calls(self._trained, self._generators, devices[0])
         self.calls.intercept = self.passing
         self.is_on, self.is_passing = True, False
 
@@ -111,7 +122,7 @@ class Iterations:
         self.backward_weight = 1.0
         self.watch_first_calls = self.watch_calls = self.on_begin = None
         self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
-        self._has_real_backward = self._has_dry_backward = self._has_stepped = False
+        self._has_real_backward = self._has_dry_backward = self._has_stepped = self._has_stray_backward = False
         self._sites, self._plain_backwards, self._norms = [], set(), {}
         del self.calls, self._model, self._stand_ins
 
@@ -133,9 +144,12 @@ class Iterations:
 
         remembers: whether a dry iteration may follow. Otherwise a real one keeps nothing.
         """
-        self.pause()
+        if self._is_open:
+            self.pause()
         self.weight, self.is_dry = weight, not weight
-        self._remembers = remembers
+        self._is_open, self._remembers, self._has_computed = True, remembers, False
+        if self._has_stray_backward and self.is_dry:
+            self._has_stepped, self._has_stray_backward = True, False
         if self.on_begin is not None:
             self.on_begin(self.is_dry)
         if self.is_dry and self._generators.can_rewind:
@@ -144,6 +158,9 @@ class Iterations:
             self._generators.record()
         else:
             self._generators.can_rewind = False
+        # Python looks the function up before it calls the model in `cross_entropy(model(inputs), labels)`.
+        if self.calls.has_large_output and (self.is_dry or remembers):
+            self._watch_losses(is_on=True)
 
     def expect_backward(self, weight: float) -> None:
         """Give the present real iteration a weight, and make its step real, whatever the step has had so far.
@@ -154,19 +171,23 @@ class Iterations:
 
     def pause(self) -> None:
         """End the present iteration. What the script calls until the next one is computed."""
-        self._generators.end()
-        self.calls.begin_iteration()
-        self.watch_losses(False)
-        self.weight, self.is_dry, self._remembers, self._has_computed = 1.0, False, False, False
+        if not self._is_open:
+            return
+        if self.is_dry or self._remembers:
+            self._generators.end()
+            self.calls.begin_iteration()
+        if self._watches_losses:
+            self._watch_losses(is_on=False)
+        self.weight, self._retained = 1.0, []
+        self.is_dry = self._is_open = self._remembers = self._has_computed = False
 
-    @contextlib.contextmanager
-    def passing(self) -> Iterator[None]:
-        """Intercept no call in a block, such as those of a data set's transforms."""
-        was_passing, self.is_passing = self.is_passing, True
-        try:
-            yield
-        finally:
-            self.is_passing = was_passing or not self.is_on
+    def _watch_losses(self, *, is_on: bool) -> None:
+        self._watches_losses = is_on
+        self.watch_losses(is_on)
+
+    def passing(self) -> _Passing:
+        """Return a block in which no call is intercepted, such as those of a data set's transforms."""
+        return _Passing(self, threading.get_ident() == self._thread)
 
     # Calls
 
@@ -188,7 +209,8 @@ class Iterations:
             if self.watch_calls is not None:
                 self.watch_calls(call)
         calls, self.is_passing = self.calls, True
-        self.watch_losses(False)
+        if self._watches_losses:
+            self._watch_losses(is_on=False)
         try:
             if self.is_dry:
                 return calls.dry(site, call, repeats=self._repeats_calls)
@@ -198,7 +220,7 @@ class Iterations:
         finally:
             self.is_passing = not self.is_on
             if calls.has_large_output and self.is_on and (self.is_dry or self._remembers):
-                self.watch_losses(True)
+                self._watch_losses(is_on=True)
 
     def compiled_call(self, site: Site, function: Callable[..., Any], given: Any, named: Any, name: str) -> Any:
         """Compute or repeat the call of a compiled function, which may call any part of the model."""
@@ -213,8 +235,17 @@ class Iterations:
     def _begin_to_compute(self) -> None:
         """Free what the last real iteration has left, before this one takes its memory."""
         self._has_computed = True
-        self.calls.forget()
-        self._stand_ins.free()
+        if self.calls.remembers:
+            self.calls.forget()
+        if self._stand_ins.kept:
+            self._stand_ins.free()
+        if self._has_stepped and self._leaf_gradients.deferred:
+            self._leaf_gradients.free()
+
+    def retain(self, tensor: Tensor) -> None:
+        """Note that the script wants the gradient of a tensor which is no leaf, in a dry iteration."""
+        if type(tensor) is Tensor and not tensor.is_leaf and not any(tensor is one for one in self._retained):
+            self._retained.append(tensor)
 
     # Backward passes
 
@@ -228,48 +259,66 @@ class Iterations:
             self.listener.before_backward()
         if self._has_stepped:
             self._has_real_backward = self._has_dry_backward = self._has_stepped = False
-            self._clippings = 0
-            self._leaf_gradients.free()
-        self.backward_weight, self._steps_at_backward = self.weight, self.optimizer_steps
+            self._clippings, self._has_stray_backward = 0, True
+            if self._leaf_gradients.deferred:
+                self._leaf_gradients.free()
+        self._has_stray_backward &= not self._is_open
+        self.backward_weight = self.weight
         sites, self._sites = tuple(self._sites), []
-        self.watch_losses(False)
+        if self._watches_losses:
+            self._watch_losses(is_on=False)
+        if self.calls.scalars:
+            self.calls.judge_scalars(tensors)
         self.calls.events += 1
         was_passing, self.is_passing, self._is_in_backward = self.is_passing, True, True
         try:
             if self.is_dry:
-                self._leave_out_backward(grad, sites, tensors, given[0] if given else named.get("grad_tensors"))
+                self._leave_out_backward(grad, sites, tensors, *given, **named)
             else:
-                self._stand_ins.remove()
+                if self._stand_ins.given:
+                    self._stand_ins.remove()
                 self._has_real_backward = True
                 if self.weight == 1:
                     backward(tensors, *given, **named)
                 else:
                     backward_with(self.weight, self._optimizers, backward, tensors, *given, **named)
-                self.calls.after_backward()
+            if self.calls.remembers:
+                self.calls.budget.after_backward()
         finally:
             self.is_passing, self._is_in_backward = was_passing, False
         self.awaits_call = True
         if self.listener is not None:
             self.listener.after_backward(sites)
 
-    def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, gradients: Any) -> None:
+    def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, *given: Any, **named: Any) -> None:
+        """Do what the script can see of a backward pass. The further arguments are those of `autograd.backward`."""
+        calls = self.calls
         self._has_dry_backward = True
         if not self._has_real_backward:
             self._stand_ins.give()
-        is_unusual = self.calls.has_unusual_call
-        if sites in self._plain_backwards and not is_unusual:
-            return
-        self._note_parameters()
-        repeated = list(self.calls.repeated)
         # An unusual call may be that of another model, such as a probe, which must get its gradients.
-        if leaves := other_leaves(tensors, repeated, self._trained if is_unusual else None):
+        may_be_other = calls.has_unusual_call or calls.has_other_model
+        has_activations, calls.has_activations = calls.has_activations, False
+        if sites in self._plain_backwards and not (may_be_other or has_activations or self._retained):
+            return
+        if may_be_other:
+            self._note_parameters()
+        options = dict(zip(_BACKWARD_OPTIONS, given, strict=False), **named)
+        repeated = list(calls.repeated)
+        starts = listed(tensors) + [tensor for call in repeated for tensor in call.inputs if tensor.requires_grad]
+        nodes = nodes_behind(starts)
 
-            def compute() -> tuple[Any, ...]:
-                with self.passing():
-                    return true_gradients(grad, repeated, tensors, leaves, gradients, allow_unused=True)
+        def gradients_of(inputs: Sequence[Tensor]) -> tuple[Any, ...]:
+            with self.passing():
+                return true_gradients(grad, repeated, tensors, inputs, options.get("grad_tensors"), allow_unused=True)
 
-            self._leaf_gradients.give(leaves, compute)
-        elif not is_unusual and len(self._plain_backwards) < MAX_KNOWN_BACKWARDS:
+        if self._retained:
+            give_retained(self._retained, functools.partial(gradients_of, self._retained))
+        if leaves := other_leaves(starts, nodes, repeated, self._trained if may_be_other else None):
+            self._leaf_gradients.give(leaves, functools.partial(gradients_of, leaves))
+        elif has_activations and _frees_whole_graph(options):
+            free_activations(nodes_behind(listed(tensors)) if repeated else nodes)
+        elif len(nodes) > LONG_GRAPH and len(self._plain_backwards) < MAX_KNOWN_BACKWARDS:
             self._plain_backwards.add(sites)
 
     # Steps
@@ -290,7 +339,9 @@ class Iterations:
         """Note that one of the run's optimizers begins its step."""
         self.calls.events += 1
         self.optimizer_steps += 1
-        if not is_dry:
+        if KEPT_BUFFERS:  # the step is inside a compiled function, and may end with the node's final model
+            restore_buffers()
+        if not is_dry and self._stand_ins.given:
             self._stand_ins.remove()
 
     def after_optimizer(self, optimizer: Optimizer, *, is_dry: bool) -> None:
@@ -304,11 +355,25 @@ class Iterations:
         self.calls.step_ended()
 
     def scale_was_updated(self) -> None:
-        """Note that a `GradScaler` has updated its scale. If no step has followed the backward pass, it was skipped."""
-        if self.optimizer_steps == self._steps_at_backward and not self._has_stepped:
+        """Note that a `GradScaler` has updated its scale. If the only optimizer has ended no step, that was skipped."""
+        if len(self._optimizers) == 1 and not self._has_stepped:
             self.step_ended()
             if self.listener is not None:
                 self.listener.step_was_skipped()
+
+    def count_skipped(self, optimizer: Any) -> None:
+        """Let a step that a `GradScaler` has skipped take its place in a round of several optimizers.
+
+        Otherwise each further round would have the steps of two iterations, of which one may be dry.
+        """
+        own = next((one for one in self._optimizers if optimizer.param_groups is one.param_groups), None)
+        if own is None or len(self._optimizers) == 1:
+            return
+        (no_op := NoOpStep(own)).begin()
+        try:
+            type(own).step(own)  # Accelerate and the schedulers watch the object's own attribute
+        finally:
+            no_op.restore()
 
     def is_dry_step_of(self, optimizer: Any) -> bool:
         """Return whether an optimizer, or a wrapper of it, is the run's and is about to make a dry step."""
@@ -317,9 +382,18 @@ class Iterations:
         return any(optimizer.param_groups is own.param_groups for own in self._optimizers)
 
     def other_model_trains(self) -> None:
-        """Note an optimizer outside the run. Its training must get everything computed."""
-        self.pause()
-        self._has_dry_backward = False
+        """Note an optimizer outside the run, or its step. Its model gets its calls and gradients computed.
+
+        A probe may train along with the run's model. If only the other model trains, the iteration ends.
+        """
+        self.calls.has_other_model = True
+        trains_alone, self._steps_at_other_step = (
+            self._steps_at_other_step == self.optimizer_steps,
+            self.optimizer_steps,
+        )
+        if trains_alone:
+            self.pause()
+            self._has_dry_backward = False
 
     def clip(self, site: Site, clip: Callable[[], Any]) -> Any:
         """Clip gradients, or in a dry step return the norm that this call has returned in the last real one."""
@@ -331,6 +405,24 @@ class Iterations:
         if len(self._norms) < MAX_KNOWN_BACKWARDS or key in self._norms:
             self._norms[key] = None if norm is None else norm.detach().clone()
         return norm
+
+
+def _frees_whole_graph(options: dict[str, Any]) -> bool:
+    return not (options.get("retain_graph") or options.get("create_graph")) and options.get("inputs") is None
+
+
+class _Passing:
+    def __init__(self, iterations: Iterations, is_training_thread: bool) -> None:
+        # No call of another thread is intercepted anyway.
+        self._iterations = iterations if is_training_thread and not iterations.is_passing else None
+
+    def __enter__(self) -> None:
+        if self._iterations is not None:
+            self._iterations.is_passing = True
+
+    def __exit__(self, *_: object) -> None:
+        if self._iterations is not None:
+            self._iterations.is_passing = not self._iterations.is_on
 
 
 ITERATIONS = Iterations()

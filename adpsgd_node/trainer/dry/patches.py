@@ -15,14 +15,16 @@ import torch
 from torch import nn
 from torch._C._dynamo import eval_frame
 from torch.compiler import is_dynamo_compiling
+from torch.jit import _builtins
 
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.dry.calls import Call, Site
+from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.computing import Call
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 
 LOSSES = ("cross_entropy", "nll_loss", "mse_loss", "l1_loss", "smooth_l1_loss", "binary_cross_entropy_with_logits")
-"""The functions of `torch.nn.functional` whose calls are repeated after a large output. After a small one, computing
-them takes no longer."""
+"""The functions of `torch.nn.functional` whose calls are repeated if a model has large outputs. For small ones,
+computing them takes no longer."""
 _LOSS_MODULES = nn.modules.loss.__name__
 
 disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
@@ -48,6 +50,9 @@ def _site_of(called: object) -> Site:
 
 def _not_traced(function: Callable[..., Any]) -> Callable[..., Any]:
     """Keep torch.compile from taking a function for one of the script's. What that function calls is compiled."""
+    if not hasattr(eval_frame, "set_code_exec_strategy"):  # before torch 2.7
+        vars(eval_frame)["skip_code"](function.__code__)
+        return function
     actions = eval_frame._FrameAction
     eval_frame.set_code_exec_strategy(function.__code__, eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT))
     return function
@@ -61,7 +66,10 @@ def _patch_modules() -> None:
     def called(self: nn.Module, /, *given: Any, **named: Any) -> Any:
         # A loss module of torch only calls its function, and a script may create a new one in each iteration.
         if ITERATIONS.is_passing or is_dynamo_compiling() or type(self).__module__ == _LOSS_MODULES:
-            return call(self, *given, **named)
+            # These are the lines of torch's own function. Calling that would make each layer's call slower.
+            if self._compiled_call_impl is not None:
+                return self._compiled_call_impl(*given, **named)
+            return self._call_impl(*given, **named)  # type: ignore[no-untyped-call]
         site = (*_site_of(self), self.training)
         return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
 
@@ -79,7 +87,7 @@ def _patch_compile() -> None:
         @functools.wraps(compiled)
         @_not_traced
         def called(*given: Any, **named: Any) -> Any:
-            if ITERATIONS.is_passing or is_dynamo_compiling():
+            if is_dynamo_compiling() or ITERATIONS.is_passing:
                 return compiled(*given, **named)
             return ITERATIONS.compiled_call(_site_of(compiled), compiled, given, named, name)
 
@@ -100,9 +108,22 @@ def _patch_autograd() -> None:
     @Patch.DRY_BACKWARD.over(torch.autograd, "grad")
     @_not_traced
     def differentiated(*given: Any, **named: Any) -> Any:
-        if ITERATIONS.is_passing or is_dynamo_compiling():
+        if is_dynamo_compiling() or ITERATIONS.is_passing:
             return grad(*given, **named)
         return ITERATIONS.grad(_site_of(grad), grad, given, named)
+
+    # TorchScript knows torch's own functions by their identity, and cannot compile the patches.
+    _builtins._register_builtin(went_backward, "aten::backward")
+    _builtins._register_builtin(differentiated, "aten::grad")
+
+    retain = torch.Tensor.retain_grad
+
+    @Patch.DRY_BACKWARD.over(torch.Tensor, "retain_grad")
+    @_not_traced
+    def retained(tensor: torch.Tensor) -> None:
+        retain(tensor)
+        if not is_dynamo_compiling() and ITERATIONS.is_dry:
+            ITERATIONS.retain(tensor)
 
 
 def _patch_scaler() -> None:
@@ -110,6 +131,12 @@ def _patch_scaler() -> None:
     kind = torch.amp.GradScaler
     unscale, step, update = kind.unscale_, kind.step, kind.update
     is_dry_step_of = disable_dynamo(lambda optimizer: ITERATIONS.is_dry_step_of(optimizer))
+    steps_so_far = disable_dynamo(lambda: ITERATIONS.optimizer_steps)
+
+    @disable_dynamo
+    def after_step(optimizer: Any, steps: int) -> None:
+        if ITERATIONS.is_on and ITERATIONS.optimizer_steps == steps:
+            ITERATIONS.count_skipped(optimizer)
 
     @Patch.DRY_SCALER.over(kind, "unscale_")
     @disable_dynamo
@@ -122,7 +149,10 @@ def _patch_scaler() -> None:
     def stepped(scaler: Any, optimizer: Any, *given: Any, **named: Any) -> Any:
         if is_dry_step_of(optimizer):
             return optimizer.step(*given, **named)
-        return step(scaler, optimizer, *given, **named)
+        steps = steps_so_far()
+        result = step(scaler, optimizer, *given, **named)
+        after_step(optimizer, steps)
+        return result
 
     @Patch.DRY_SCALER.over(kind, "update")
     @disable_dynamo
@@ -152,7 +182,7 @@ def _patch_clipping_function(name: str) -> None:
 
 
 class _LossFunctions:
-    """Patches the `LOSSES` only between a large output and the next event. TorchScript could not compile a patch."""
+    """Patches the `LOSSES` only outside the calls of an iteration, so that no compiler or model meets the patches."""
 
     def __init__(self) -> None:
         self._patches = {name: _loss_patch(getattr(nn.functional, name)) for name in LOSSES}
@@ -169,8 +199,9 @@ def _loss_patch(loss: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(loss)
     @_not_traced
     def called(*given: Any, **named: Any) -> Any:
-        if ITERATIONS.is_passing or is_dynamo_compiling():
+        if is_dynamo_compiling() or ITERATIONS.is_passing:
             return loss(*given, **named)
         return ITERATIONS.call(_site_of(loss), Call(loss, given, named, None, loss.__name__))
 
+    vars(called)["__prepare_scriptable__"] = lambda: loss  # for a script that exports its model in an iteration
     return called

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import enum
 from collections.abc import Callable
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ MAX_DEPTH = 8
 """Levels of containers and objects that are searched for tensors. A cycle ends there, too."""
 
 _PLAIN = frozenset({type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device, torch.Size, range})
+_CONTAINERS = (tuple, list, dict)
 _SHARED = (nn.Module, nn.Parameter, type, ModuleType, enum.Enum, Dataset, DataLoader, torch.optim.Optimizer)
 """What a value only refers to. Such an object is never copied, and equals only itself."""
 
@@ -24,6 +26,10 @@ _SHARED = (nn.Module, nn.Parameter, type, ModuleType, enum.Enum, Dataset, DataLo
 def mapped(value: Any, convert: Callable[[Any], Any], leaf: type = Tensor, depth: int = 0) -> Any:
     """Return a copy of a nested value in which `convert` has replaced each instance of `leaf`."""
     kind = type(value)
+    if kind is leaf:
+        return convert(value)
+    if kind in (list, tuple) and depth <= MAX_DEPTH:
+        return kind([item if type(item) in _PLAIN else mapped(item, convert, leaf, depth + 1) for item in value])
     if kind in _PLAIN or isinstance(value, _SHARED):
         return value
     if isinstance(value, leaf):
@@ -51,8 +57,6 @@ def mapped(value: Any, convert: Callable[[Any], Any], leaf: type = Tensor, depth
 
 def _like(sequence: Any, items: list[Any]) -> Any:
     kind = type(sequence)
-    if kind is list:
-        return items
     if isinstance(sequence, list):
         other = copy.copy(sequence)
         other[:] = items
@@ -63,10 +67,13 @@ def _like(sequence: Any, items: list[Any]) -> Any:
 def outline(value: Any, tensors: list[Any], depth: int = 0) -> Any:
     """Return what `==` can compare of a nested value, and append its tensors to a list."""
     kind = type(value)
+    if kind is Tensor:
+        tensors.append(value)
+        return Tensor
     if kind in _PLAIN:
         return value
-    if isinstance(value, _SHARED):
-        return id(value)
+    if kind not in _CONTAINERS and isinstance(value, _SHARED):
+        return _Identity(value)
     if isinstance(value, Tensor):
         tensors.append(value)
         return Tensor
@@ -86,6 +93,17 @@ def tensors_in(value: Any) -> list[Any]:
     tensors: list[Any] = []
     outline(value, tensors)
     return tensors
+
+
+def has_numbers(result: Any) -> bool:
+    """Return whether a model's result has computed values that are no tensors. These cannot be deferred."""
+    if isinstance(result, dict):
+        return any(map(has_numbers, result.values()))
+    if isinstance(result, tuple | list):
+        return any(map(has_numbers, result))
+    if dataclasses.is_dataclass(result) or isinstance(result, SimpleNamespace):
+        return not hasattr(result, "__dict__") or has_numbers(vars(result))
+    return isinstance(result, int | float | str | np.ndarray | np.generic)
 
 
 def _has_fields(value: Any) -> bool:
