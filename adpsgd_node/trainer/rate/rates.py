@@ -29,7 +29,6 @@ from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.reference import span_of
 from adpsgd_node.trainer.rate.replayed_settings import ReplayedSettings
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
-from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.search import instances_where
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
@@ -450,16 +449,7 @@ class Rates:
         )
         self._calls[follower] = calls
         is_overwritten = self._restored.rates and not self._steps.tried
-        is_from_own_checkpoint = bool(own_position) and self._restored.by_script
-        if is_overwritten and is_unchanged() and (is_from_own_checkpoint or not named):
-            # Such a script joins with its schedulers in place. Its rates also have the changes by hand that followed
-            # their last calls, such as a `group["lr"] *= 0.9` before each pass.
-            if len(self._calls) == 1:
-                for optimizer, rates in zip(self._optimizers, self._restored.rates, strict=True):
-                    schedule.write_rates(optimizer, rates)
-            if not is_from_own_checkpoint:
-                follower.catch_up()
-        elif named or is_overwritten:
+        if named or is_overwritten:
             follower.rewind()  # a checkpoint may have changed the rates
         else:
             follower.catch_up()
