@@ -170,7 +170,7 @@ class Loop:
         self._dry_cost: DryCost | None = None
         self.has_all_iterations = False
         """Whether the script makes the steps of other nodes, too, as dry ones; see `trainer/dry`."""
-        self.validations = Validations(getattr(ITERATIONS, "evaluations", 0))
+        self.validations = Validations(ITERATIONS.evaluations)
         self.has_fallen_behind = False
         """Whether the script has been far behind the run since its last real step, and so validates an old model."""
         self.defers_stop = False
@@ -548,7 +548,7 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
-        has_validated = getattr(ITERATIONS, "evaluations", 0) != self.validations.calls and self._note_evaluations()
+        has_validated = ITERATIONS.evaluations != self.validations.calls and self._note_evaluations()
         if self.has_all_iterations and ITERATIONS.step_is_dry:
             self._begin_dry_step(has_validated=has_validated)
             self._hold_weights()
@@ -591,7 +591,7 @@ class Loop:
     def _note_evaluations(self) -> bool:
         """Return whether the script has validated since its last step, and if so store its data."""
         steps = self.steps
-        has_validated = self.validations.note(getattr(ITERATIONS, "evaluations", 0), step=steps.tried + steps.dry)
+        has_validated = self.validations.note(ITERATIONS.evaluations, step=steps.tried + steps.dry)
         if has_validated and not self.driver.by_framework:
             self.remember()
         return has_validated

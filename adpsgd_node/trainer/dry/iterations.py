@@ -63,6 +63,8 @@ class Iterations:
         self.listener: Listener | None = None
         self.awaits_call = False
         """Whether no call with gradients has followed the last backward pass or step."""
+        self.evaluations = 0
+        """The calls of modules without gradients or in evaluation mode so far."""
         self.optimizer_steps = 0
         """The steps of the run's single optimizers so far, dry ones included."""
         self.watch_losses: Callable[[bool], None] = lambda _: None
@@ -197,6 +199,8 @@ class Iterations:
             return call.function(*call.given, **call.named)
         has_gradients = torch.is_grad_enabled()
         site = (*site, has_gradients)
+        if call.module is not None and not (has_gradients and call.module.training):
+            self.evaluations += 1
         if has_gradients and call.module is not None:
             if self.awaits_call:
                 self.awaits_call = False
