@@ -18,8 +18,7 @@ _WITHOUT_EFFECTS = ("torch.", "adpsgd_node.", "transformers.", "peft.", "acceler
 """Packages whose forward hooks only serve the call itself, as those of FSDP2 and of gradient checkpointing do."""
 _OF_EACH_MODULE = frozenset(vars(nn.Module()))
 
-Attributes = list[tuple[nn.Module, str, Any, bool]]
-"""Each has its module, its name, its `_reading`, and whether any change of it is an effect."""
+Attributes = list[tuple[nn.Module, str, Any]]
 
 
 class Effects:
@@ -33,8 +32,6 @@ class Effects:
         """Whether any of them needs a gradient, although the run does not train it."""
         self._calls = 0
         self._has_seen_effect = False
-        self._counts_calls = False
-        """Whether the last checked call has added 1 to a number, or an entry to a list."""
         self._hook_tables: list[dict[int, Any]] = []
 
     def before_call(self, module: nn.Module, trained: Collection[int]) -> Attributes:
@@ -57,26 +54,17 @@ class Effects:
         self._hook_tables = [*everywhere, *own]
         fields = ((part, name, value) for part in parts for name, value in vars(part).items())
         attributes = [field for field in fields if field[1] not in _OF_EACH_MODULE]
-        # A module without parameters may be a metric, whose state changes with each call. And a script that empties an
-        # attribute between two calls takes something from it, such as an auxiliary loss.
-        return [
-            (part, name, _reading(value), must_stay)
-            for part, name, value in attributes
-            if (must_stay := not self.has_parameters or _is_empty(value)) or type(value) in (int, list)
-        ]
+        if not self.has_parameters:  # such as a metric, whose state changes with each call
+            return [(part, name, _reading(value)) for part, name, value in attributes]
+        # A script that empties an attribute between two calls takes something from it, such as an auxiliary loss.
+        return [(part, name, _reading(value)) for part, name, value in attributes if _is_empty(value)]
 
     def after_call(self, attributes: Attributes) -> None:
-        self._counts_calls = False
-        for part, name, before, must_stay in attributes:
-            after = _reading(vars(part).get(name))
-            if must_stay:
-                self._has_seen_effect |= after != before
-            else:
-                self._counts_calls |= after == before + 1
+        self._has_seen_effect |= any(_reading(vars(part).get(name)) != before for part, name, before in attributes)
 
     def allow_repeating(self) -> bool:
         """Return whether a call may be left out. A hook of the script may collect features in each call."""
-        if self._has_seen_effect or self._counts_calls:
+        if self._has_seen_effect:
             return False
         hooks = itertools.chain.from_iterable(table.values() for table in filter(None, self._hook_tables))
         return all(_origin(hook).startswith(_WITHOUT_EFFECTS) for hook in hooks)

@@ -226,7 +226,7 @@ def test_an_auxiliary_loss_that_the_script_takes_away_is_computed() -> None:
     run_beside_plain(iteration, WithAuxiliaryLoss)
 
 
-def test_a_model_that_counts_its_calls_counts_all_iterations() -> None:
+def test_with_compute_calls_a_model_that_counts_its_calls_counts_all_iterations() -> None:
     class Annealed(nn.Sequential):
         calls = 0
 
@@ -234,7 +234,7 @@ def test_a_model_that_counts_its_calls_counts_all_iterations() -> None:
             self.calls += 1
             return super().forward(inputs)
 
-    assert run(usual, lambda: Annealed(network())).model.calls == len(PATTERN)
+    assert run(usual, lambda: Annealed(network()), repeats_calls=False).model.calls == len(PATTERN)
 
 
 def test_with_compute_calls_each_call_is_computed() -> None:
