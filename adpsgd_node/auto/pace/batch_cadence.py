@@ -74,8 +74,6 @@ class BatchCadence:
         """The batches of all training passes."""
         self.gave_copy = False
         """Whether the latest batch was a copy."""
-        self.reads_on = False
-        """Whether the training pass has just ended under a script that has yet to train on its last batches."""
         self.stepped_samples = 0
         """The samples in the steps of the training pass so far, without its last step."""
         self.batches_to_leave = 0
@@ -105,6 +103,8 @@ class BatchCadence:
         """The batches that the present pass has yielded before its first backward pass."""
         self._fetches = self._usual_fetches = 0
         """The batches since the last backward pass, and those between two backward passes of the first steps."""
+        self._fetches_singly = False
+        """Whether each iteration is known to begin with the fetch of one batch."""
         self._fetches_late = False
         """Whether a call has come between the last backward pass and the first fetch after it."""
 
@@ -113,6 +113,13 @@ class BatchCadence:
         """The samples that the script has fetched beyond its last step, as far as is known."""
         this = self.current
         return len(self._waiting) * this.samples // this.handed if this and this.handed and self._reads_ahead else 0
+
+    @property
+    def reads_on(self) -> bool:
+        """Whether the training pass has ended under a script that has yet to train on its last batches."""
+        holds_batches = self._entered is not None or bool(self._waiting)
+        has_ended = self.current is not None and self.current.has_ended
+        return has_ended and holds_batches and (self._reads_ahead or self._usual_fetches > 1)
 
     # Unproven passes
 
@@ -179,7 +186,7 @@ class BatchCadence:
     def go_on_with(self, this: ScriptPass) -> None:
         """Make a new pass the training pass at once, if the script `reads_on`, as it does from an endless generator."""
         self._loop.passes.train_on(this.inner)
-        self.current, self.reads_on = this, False
+        self.current = this
         self._position.begin_pass()
         self._position.in_pass = this.left_out
         this.inner.held_ahead = self._lag or int(self._reads_ahead)
@@ -314,10 +321,14 @@ class BatchCadence:
             self._waiting[-1] = _Batch(batch.number, self._plan, 0.0)
         self.handed, self.gave_copy = self.handed + 1, is_copy
         self._position.in_pass = this.left_out + this.samples
-        if self._entered is None:
+        if self._entered is None or self._has_skipped_batch():
             self._enter(keeping=self._lag)
         elif ITERATIONS.awaits_call:
             self._planner.begin_iteration(self._entered.plan, self._entered.weight)
+
+    def _has_skipped_batch(self) -> bool:
+        """Return whether a wrapper is about to yield its next batch, although the last one has had no backward pass."""
+        return self._fetches_singly and 0 < self._lag < len(self._waiting)
 
     def no_batch(self) -> None:
         """Take back the batch of `next_is_copy`, as the pass has none."""
@@ -326,9 +337,7 @@ class BatchCadence:
     def pass_ended(self) -> None:
         """Note that the script has asked for a batch beyond the last. A wrapper then yields those that it holds."""
         self._step_is_usual = False
-        holds_batches = self._entered is not None or bool(self._waiting)
-        self.reads_on = holds_batches and (self._reads_ahead or self._usual_fetches > 1)
-        if self._entered is None and self._lag and self._waiting:
+        if (self._entered is None or self._fetches_singly) and self._lag and self._waiting:
             self._enter(keeping=len(self._waiting) - 1)
         elif self._entered is None:
             ITERATIONS.pause()
@@ -343,6 +352,9 @@ class BatchCadence:
         if self._has_stepped:
             self._note_step_start(batch.number)
             self._has_stepped = False
+            self._planner.begin_step(batch.plan)
+        elif self._entered is not None and batch.plan is not self._entered.plan:  # it takes a skipped batch's place
+            self._note_step_start(batch.number)
             self._planner.begin_step(batch.plan)
         self._entered, self._steps_on_batch = batch, 0
         self._planner.begin_iteration(batch.plan, batch.weight)
@@ -363,7 +375,6 @@ class BatchCadence:
 
     def before_first_call(self) -> None:
         """Enter the next batch if the script has fetched it before its last backward pass."""
-        self.reads_on = False
         if self._entered is None and self._unproven_is_stale() and self.current is not None:
             held = 0 if self.current.has_ended else self._lag
             if len(self._waiting) > held:
@@ -376,7 +387,6 @@ class BatchCadence:
     def before_backward(self) -> None:
         if ITERATIONS.awaits_call:  # the script calls no module
             self.before_first_call()
-        self.reads_on = False
         self._accumulation.before_backward()
 
     def after_backward(self, calls: tuple[Site, ...]) -> None:
@@ -396,6 +406,7 @@ class BatchCadence:
         self._lag = max(0, self._lead - self._fetches - is_late)
         self._usual_fetches, self._knows_lag = self._fetches, True
         self._reads_ahead = bool(self._lag or is_late)
+        self._fetches_singly = self._fetches == 1 and not self._fetches_late
         first_waiting = self.handed - self._fetches - self._lag - is_late + 1
         self._waiting = deque(_Batch(number, self._plan, 1.0) for number in range(first_waiting, self.handed))
         self.current.inner.held_ahead = self._lag + is_late

@@ -47,8 +47,12 @@ class StepCadence:
             self._begin_iteration(accumulation.backwards)
 
     def step_ended(self) -> None:
+        whole = self._accumulation.whole
         self._accumulation.step_ended(None)
         self._end_iteration()
+        # A micro-batch must not repeat a part of a whole step's draws: the script would draw the other parts again.
+        if self._accumulation.whole != whole:
+            ITERATIONS.begin(1.0, remembers=False)
 
     def begin_next_step(self) -> None:
         if not self._generators.are_known:

@@ -36,6 +36,18 @@ for step in range(100):
     backward(loss, batch)
     update()
 """,
+    "likewise, through a wrapper": """
+def cycle():
+    while True:
+        yield from reading_ahead(loader)
+batches = cycle()
+following = next(batches)
+for step in range(100):
+    loss = forward(batch := following)
+    following = next(batches)
+    backward(loss, batch)
+    update()
+""",
     "a wrapper around an endless generator": """
 batches = reading_ahead(cycle())
 for step in range(50):
@@ -56,6 +68,24 @@ for step in range(40):
 @pytest.mark.parametrize("source", ACROSS_PASSES.values(), ids=ACROSS_PASSES)
 def test_a_script_may_read_ahead_into_its_next_pass(counted: CountedScript, source: str) -> None:
     counted.run(HEAD + source, samples=17, others=1)
+    assert_only_copies_are_dry(counted)
+
+
+def test_a_script_may_skip_batches_of_a_wrapper(counted: CountedScript) -> None:
+    source = """
+for epoch in range(6):
+    for index, batch in enumerate(reading_ahead(loader)):
+        if index in (8, 15, 16):
+            note((batch.item(), None))
+            continue
+        backward(forward(batch), batch)
+        update()
+"""
+    counted.run(HEAD + source, samples=17, others=1)
+    assert_only_copies_are_dry(counted)
+
+
+def assert_only_copies_are_dry(counted: CountedScript) -> None:
     before_finish = counted.noted[: -len(counted.noted_after_finish) or None]
     kinds = [(row == last_row, weight) for (last_row, _), (row, weight) in itertools.pairwise(before_finish)]
-    assert set(kinds) == {(True, 0), (False, 1)}, counted.noted
+    assert {kind for kind in kinds if kind[1] is not None} == {(True, 0), (False, 1)}, counted.noted
