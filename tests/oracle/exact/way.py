@@ -83,10 +83,12 @@ def _is_same(trial: Trial, seen: dict[str, Any], expected: dict[str, Any]) -> bo
 def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
     """Return the first place that a restart may repeat: the start of the epoch, or of the step, that was interrupted.
 
-    A node records an epoch when the next one begins, but not if the epoch has a second pass with gradients.
+    A node records an epoch when the next one begins, but not if the epoch has a second pass with gradients. Nor does it
+    record the steps of a loop that fetches a step's batches in the step before.
     """
     plan = trial.plan
-    if plan.looks in ("with gradients", "first batch"):
+    fetches_ahead = plan.supply in ("reads ahead", "thread") or (plan.loop, plan.supply) == ("while", "loader")
+    if plan.looks in ("with gradients", "first batch") or (plan.loop in COUNTED and fetches_ahead):
         return 0
     each = plan.accumulation if plan.loop in COUNTED else plan.length
     beginnings = (
@@ -99,8 +101,10 @@ def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
     desk, expected = trial.desks[name], trial.desks["alone"]
     if missing := sorted(expected.keys() - desk.keys()):
         yield f"{missing} are missing"
-    if desk.get("log.txt") != expected["log.txt"]:
-        yield f"the log has {desk.get('log.txt')}"
+    log = desk.get("log.txt", [])
+    # A script that resumes from its own checkpoint writes the entries after that again, also under plain Python.
+    if (list(dict.fromkeys(log)) if trial.plan.resumes else log) != expected["log.txt"]:
+        yield f"the log has {log}"
     notes = [note for note in starts_of(trial.nodes[name], 0)[-1] if note["kind"] in ("iteration", "save", "end")]
     after_training = list(itertools.takewhile(lambda note: note["kind"] != "iteration", reversed(notes)))
     if odd := [note["key"] for note in after_training if note["weights"] != notes[-1]["weights"]]:
