@@ -97,13 +97,24 @@ def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
     return max(beginnings, default=0)
 
 
+def _replayed_validations(starts: list[Notes]) -> set[str]:
+    """Return the validations that only a restarted script has made, before it trained. A log gets none of a replay."""
+    if len(starts) == 1:
+        return set()
+    replay = itertools.takewhile(lambda note: note["kind"] != "update", starts[-1])
+    earlier = {note["key"] for notes in starts[:-1] for note in notes if note["kind"] == "validation"}
+    return {note["key"] for note in replay if note["kind"] == "validation"} - earlier
+
+
 def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
     desk, expected = trial.desks[name], trial.desks["alone"]
     if missing := sorted(expected.keys() - desk.keys()):
         yield f"{missing} are missing"
     log = desk.get("log.txt", [])
     # A script that resumes from its own checkpoint writes the entries after that again, also under plain Python.
-    if (list(dict.fromkeys(log)) if trial.plan.resumes else log) != expected["log.txt"]:
+    replayed = _replayed_validations(starts_of(trial.nodes[name], 0))
+    due = [entry for entry in expected["log.txt"] if entry in log or entry not in replayed]
+    if (list(dict.fromkeys(log)) if trial.plan.resumes else log) != due:
         yield f"the log has {log}"
     notes = [note for note in starts_of(trial.nodes[name], 0)[-1] if note["kind"] in ("iteration", "save", "end")]
     after_training = list(itertools.takewhile(lambda note: note["kind"] != "iteration", reversed(notes)))
