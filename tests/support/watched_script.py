@@ -20,10 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from adpsgd_node.config import AUTO_VARIABLE
+from adpsgd_node.core.assignment.order_seed import OPEN_SEED
 from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.model_buffer.header import DataParallelRank, write_place
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
+from adpsgd_node.trainer.seeds import RunSeed
 from support.fake_daemon import FakeDaemon
 from support.fork_server import ForkServer, program_socket, serve
 from support.patience import on_clock
@@ -147,11 +149,13 @@ class Bench:
             if setting.weight < 1:
                 header.weight = setting.weight
                 header.rate_factor = 1.0
+            header.assigned.run_seed = OPEN_SEED
             self._assign()
             self._advance()
             go()
 
         self._daemon._go = prepare
+        RunSeed._wait = lambda _, own: own  # each node's script has the same
         AssignedSamples.release = lambda _: None  # no other node would take them
         os.environ["ADPSGD_TRAINER_FD"] = str(self._daemon.start())
 

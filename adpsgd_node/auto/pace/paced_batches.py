@@ -168,7 +168,8 @@ class PacedBatches(Batches):
         # A stream that is not read to its end shows no length, so a guess has to do.
         loop = self._assigned.loop
         run = loop.run()
-        if this.length is not None and (run.ended or (not loop.steps.made and self._position.samples < run.progress)):
+        catches_up = not loop.steps.made and self._position.samples < run.progress
+        if this.length is not None and (run.ended or catches_up or not self._stream.counts_rows):
             return has_had_length
         is_over = self._stream_has_ended or (run.ended and not loop.driver.has_counter)
         return is_over and self._position.samples >= run.progress
@@ -184,9 +185,11 @@ class PacedBatches(Batches):
 
     def _most_copies(self) -> float:
         """Return how many further copies leave room in the pass for this node's own batches."""
+        if self._stream is None or not self._stream.counts_rows:
+            return math.inf
         loop = self._assigned.loop
         # A script that counts its steps need not read its stream to the end, and one that catches up has no rows yet.
-        if self._stream is None or loop.driver.counts_steps or not loop.steps.made or loop.run().ended:
+        if loop.driver.counts_steps or not loop.steps.made or loop.run().ended:
             return math.inf
         return self._stream.most_copies() - self._copies_had
 

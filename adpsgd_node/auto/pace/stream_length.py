@@ -19,6 +19,11 @@ class StreamLength:
         self._before = assigned.row_count() or RowCount()
         self._batch: int = assigned.loader.batch_size or 1
 
+    @property
+    def counts_rows(self) -> bool:
+        """False for a stream that the nodes cannot divide, such as a DataPipe. Valid once the pass has begun."""
+        return self._assigned.row_count() is not None
+
     def earlier(self) -> int | None:
         """Return the batches of the last pass that was read to its end; None if there was none."""
         return self._batches(self._before) if self._before.passes else None

@@ -259,6 +259,11 @@ def test_a_script_may_go_on_after_an_error_of_its_loader(tmp_path: Path) -> None
     assert_each_row_is_trained(nodes, SIZE - BATCH)
 
 
+def test_a_late_node_has_the_batches_of_the_epochs_that_it_has_missed(tmp_path: Path) -> None:
+    for node in both_nodes(tmp_path, PLAIN + EPOCH_LOOP.replace("READ", "loader"), before=SIZE):
+        assert max(Counter(node.rows).values()) <= EPOCHS - 1
+
+
 STREAM = f"""
 class Rows(IterableDataset):
     def __iter__(self):
@@ -274,3 +279,10 @@ def test_a_stream_has_one_machines_batches(tmp_path: Path, length: int | None, w
     start = STREAM.replace("LENGTH", f"def __len__(self): return {length}" if length else "")
     source = start.replace("WORKERS", str(workers)) + EPOCH_LOOP.replace("READ", "loader")
     assert_each_row_is_trained(both_nodes(tmp_path, source, size=0), SIZE + 2)
+
+
+def test_a_late_node_learns_the_length_of_a_stream_by_reading_past_it(tmp_path: Path) -> None:
+    source = STREAM.replace("LENGTH", "").replace("WORKERS", "0") + EPOCH_LOOP.replace("READ", "loader")
+    trained = Counter(row for node in both_nodes(tmp_path, source, size=0, before=120) for row in node.rows)
+    assert max(trained.values()) <= EPOCHS - 1
+    assert trained.total() >= 100
