@@ -96,6 +96,7 @@ class Outcome:
     samples: int
     extra: int
     warnings: list[str]
+    remarks: str
 
     @property
     def rows(self) -> list[int]:
@@ -190,6 +191,7 @@ class Bench:
             samples=header.samples if header else 0,
             extra=header.extra_samples if header else 0,
             warnings=warned,
+            remarks=str(header.remarks) if header else "",
         )
 
     @property

@@ -19,6 +19,9 @@ from adpsgd_node.trainer.data.order import ALONE
 from adpsgd_node.trainer.data.stream_position import REPORT_INTERVAL_S
 from adpsgd_node.trainer.loop import Loop
 
+NOTABLE_LOSS = 0.05
+"""Part of the script's iterations that may be lost with a node, before the run's last line names that cause."""
+
 
 class SharedSteps:
     """Chooses the real iterations of one such script. All its ranks make the same calls."""
@@ -35,6 +38,7 @@ class SharedSteps:
         self._repeated = 0.0
         """The samples that it has trained of other lanes."""
         self._heard = 0
+        self._has_lost_node = False
         self._began_at = self._report_at = time.monotonic()
 
     def plan(self, step: int, usual: Plan) -> Plan | None:
@@ -70,6 +74,8 @@ class SharedSteps:
             self._copies, self._trained_before = loop.host.view.copies, run.progress
         is_behind = loop.steps.samples_at(step + 1) <= self._trained_before
         self._follow_peers(step, is_behind=is_behind)
+        if self._has_lost_node and 0 < run.target <= loop.steps.samples_at(step + 2):
+            self._explain_shortfall()
         own = self._lane.report
         # With allreduce, all nodes must make equally many steps, but the last round may not have one for each.
         is_in_last_round = 0 < run.target < loop.steps.samples_at(step - step % own.count + own.count + 1)
@@ -83,6 +89,12 @@ class SharedSteps:
         if loop.stops_alone:
             self._add_extra(real)
         return real
+
+    def _explain_shortfall(self) -> None:
+        """Say why the run ends short of its target, if it does: no script can go back to an earlier iteration."""
+        run, self._has_lost_node = self._loop.run(), False
+        if run.progress < (1 - NOTABLE_LOSS) * run.target:
+            self._loop.host.header.add_remark("a node has gone without training its part of the script's batches")
 
     def _add_extra(self, real: list[bool]) -> None:
         """Make as many further micro-batches real as the extra samples that this node owes."""
@@ -100,6 +112,7 @@ class SharedSteps:
         loop, lane, now = self._loop, self._lane, time.monotonic()
         place, header = loop.host.source.place() or ALONE, loop.host.header
         if not lane.holds(place.count, now):
+            self._has_lost_node |= place.count < lane.report.count
             lane.place(place.index, place.count)
         if now < self._report_at or not loop.stops_alone:
             return

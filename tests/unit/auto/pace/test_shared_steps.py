@@ -92,6 +92,12 @@ def test_a_node_trains_all_iterations_once_the_other_is_gone(tmp_path: Path) -> 
     assert set(run_script(tmp_path, source).rows) >= set(range(35, STEPS - 1))
 
 
+def test_the_last_line_learns_of_iterations_that_were_lost_with_a_node(tmp_path: Path) -> None:
+    source = SLICES + "\n    if step == 30: bench.others = 0\n    if step == 70: bench.set_nodes(1)"
+    assert "a node has gone without" in run_script(tmp_path, source).remarks
+    assert "gone" not in run_script(tmp_path, SLICES + "\n    if step == 70: bench.set_nodes(1)").remarks
+
+
 DRAWS = {
     "global": ("", "torch.randint(10**6, (2,))"),
     "numpy": ("rng = np.random.default_rng(0)", "rng.integers(10**6, size=2)"),
