@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from adpsgd_node.auto.pace.drawn_generators import DrawnGenerators
 from adpsgd_node.auto.pace.planner import DRY_STEP, Plan, Planner
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.passes import Pass
@@ -83,6 +84,7 @@ class BatchCadence:
         self.step_was_skipped = step_was_skipped
         self._loop, self._planner = loop, planner
         self._position, self._accumulation = planner.position, planner.accumulation
+        self._generators = DrawnGenerators()
         self._unproven: ScriptPass | None = None
         self._waiting = deque[_Batch]()
         self._entered: _Batch | None = None
@@ -204,7 +206,7 @@ class BatchCadence:
         self.current = ScriptPass(inner, None, has_ended=True)
         self._waiting.clear()
         self._accumulation.backwards = self.stepped_samples = 0
-        self._entered, self._unproven, self._has_stepped, self.reads_on = None, None, True, False
+        self._entered, self._unproven, self._has_stepped = None, None, True
 
     # Rounds that a restarted script leaves
 
@@ -419,6 +421,8 @@ class BatchCadence:
         self._has_stepped = True
         if not is_last:
             self.stepped_samples = self._position.in_pass - self.ahead
+        if not self._generators.are_known:
+            self._generators.step_ended()
         self._steps_on_batch += 1
         if not ITERATIONS.is_dry:
             self._most_steps_on_batch = max(self._most_steps_on_batch, self._steps_on_batch)

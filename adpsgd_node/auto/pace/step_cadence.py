@@ -28,7 +28,7 @@ class StepCadence:
         self._accumulation = planner.accumulation
         self._plan = Plan(Turn.REAL)
         has_reader = bool(auto_options().batches)  # which must have the same order on all nodes
-        self._generators = DrawnGenerators(None if has_reader else seed_of(loop.host.seed, loop.progress().samples))
+        self._generators = DrawnGenerators(seed_of(loop.host.seed, loop.progress().samples), are_needed=not has_reader)
         self._order = BatchOrder(is_given=has_reader)
         self._shared: SharedSteps | None = SharedSteps(loop)
         """None once the script is known to draw its batches at random."""

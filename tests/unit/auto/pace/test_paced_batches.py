@@ -264,6 +264,12 @@ def test_a_late_node_has_the_batches_of_the_epochs_that_it_has_missed(tmp_path: 
         assert max(Counter(node.rows).values()) <= EPOCHS - 1
 
 
+def test_noise_from_a_generator_of_the_script_is_repeated_in_dry_iterations_only(tmp_path: Path) -> None:
+    source = PLAIN + "rng = np.random.default_rng(0)\n" + EPOCH_LOOP.replace("READ", "loader")
+    for node in both_nodes(tmp_path, source.replace("train(batch)", "train(batch.double() + rng.random())")):
+        assert len({round(rows[0] % 1, 9) for rows in node.trained}) == len(node.trained)
+
+
 STREAM = f"""
 class Rows(IterableDataset):
     def __iter__(self):
