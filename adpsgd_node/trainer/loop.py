@@ -506,6 +506,8 @@ class Loop:
 
     def on_all_ranks(self, work: Callable[[], int]) -> int:
         """Like `decide`, but without saving or leaving, so it may also be called at the end of a step."""
+        if self.rank.count == 1:
+            return 0 if self.steps.detached else work()
         key = self.passes.trained, -next(self._decisions)
         relayed = self.host.source.relay(key, lambda: Batch(Kind.NO_OP, (), work()))
         return 0 if relayed is None else relayed.reached

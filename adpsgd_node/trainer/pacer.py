@@ -49,10 +49,11 @@ class Pacer:
             run = loop.run()
             if run.ended:
                 return Turn.DRY
+            if (behind := self.behind(position)) < 1:  # the usual case of a node that trains alone
+                return Turn.REAL
             # With allreduce, all nodes must choose alike.
             is_spread = loop.stops_alone and not 0 < end <= run.progress
             draw = self._dice.random() if is_spread else 1.0
-            behind = self.behind(position)
             if behind > LONG_CATCH_UP and can_repeat:
                 loop.release_samples()
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())

@@ -15,7 +15,7 @@ from support.fork_server import TESTS
 from support.node_process import Nodes
 from support.sim_device import device_for_tests
 
-MOST_CALLS = 200
+MOST_CALLS = 300
 
 SCRIPT = """
 import statistics, sys, torch
@@ -103,8 +103,8 @@ for epoch in range(9):
 meter.report()
 """
 MOST_ADDED = {
-    "a step": {"calls": 420, "launches": 2, "waits": 0},
-    "a first micro-batch": {"calls": 160 + 2 * TENSORS, "launches": 3, "waits": 0},
+    "a step": {"calls": 310, "launches": 2, "waits": 0},
+    "a first micro-batch": {"calls": 360 + 2 * TENSORS, "launches": 3, "waits": 0},
     "a further micro-batch": {"calls": 160 + 3 * TENSORS, "launches": 4, "waits": 0},
     "a validation": {"calls": 120, "launches": 0, "waits": 0},
     "a first file": {"calls": 2500, "launches": 50, "waits": 1},

@@ -216,6 +216,8 @@ class Iterations:
         if self._watches_losses:
             self._watch_losses(is_on=False)
         try:
+            if not (self._is_open or has_gradients):  # a validation
+                return call.function(*call.given, **call.named)
             if self.is_dry:
                 return calls.dry(site, call, repeats=self._repeats_calls)
             if (has_gradients or self._remembers) and not self._has_computed:
