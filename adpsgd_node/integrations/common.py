@@ -1,12 +1,11 @@
 """Provide what the callbacks for Transformers and Lightning share.
 
 A framework's Trainer assumes that it trains alone: it knows its loader and its own limit, but not the run's length or
-the other nodes. The helpers here close that gap:
+the other nodes. These parts close that gap:
 
 - `epoch_samples` and `follow_loader` connect the Trainer's loader, and the size of its steps, to the run.
 - `ScriptLimit` counts the Trainer's own limit of steps or epochs in steps of the whole run.
-- `follow_fraction` makes a learning-rate schedule follow the run, if the schedule cannot be rebuilt.
-- `OwnSteps` estimates how many steps this node has left, as frameworks show progress in local steps.
+- `stretch_schedule` fits a learning-rate schedule to the run's length, if the schedule cannot be rebuilt.
 - `OwnBestWarning` warns if the Trainer chooses a best checkpoint among the evaluations of one node only.
 - `numbers` and `NewNumbers` select from a framework's logs what `node.log` accepts.
 """
@@ -29,7 +28,6 @@ from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.loader import assign_loader, index_sampler, plain_loader
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import Node, loop_of
-from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.rate.schedule import RunSteps, follow, plain_scheduler
 from adpsgd_node.trainer.reporting.warning import warn
@@ -39,12 +37,6 @@ _LONGEST_WARM_UP = 10_000
 
 _TOLERANCE = 1.01
 """A target that is at most this many times the limit counts as equal to it, as both are rounded to whole batches."""
-
-_LATELY = 200
-"""Local steps after which `OwnSteps` begins a new period. It measures over two periods: the last 200 to 400 steps."""
-
-_ALIKE = 20
-"""Weight, in local steps, that `OwnSteps` gives to its first guess that all nodes are equally fast."""
 
 
 def epoch_samples(loader: Any) -> int | None:
@@ -67,32 +59,6 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
     )
     loop_of(node).compare_batch()
-
-
-def follow_fraction(
-    scheduler: Any, progress: Callable[[], Progress], steps: int, run: RunSteps | None, setting: str
-) -> None:
-    """Stretch or compress a schedule that cannot be rebuilt, so that its `steps` cover the length of the run.
-
-    Warns if the warm-up becomes much shorter than the script has written it.
-
-    steps: the number of steps for which the schedule was written.
-    run: the run's progress and length in steps; None if they are not known.
-    setting: how the script sets `steps`, as a template for the warning, such as `Trainer(max_steps={})`.
-    """
-    rising = _warm_up(scheduler, steps)
-    if run and rising and run.length < steps / 2:
-        warn(
-            f"the learning rate's warm-up of {rising} steps is cut to {max(1, rising * run.length // steps)}: its "
-            f"schedule was written for {steps} steps, but all nodes together make only {run.length} steps in this "
-            f"run. Set {setting.format(run.length)}, and write the schedule for {run.length} steps"
-        )
-
-    def current_step() -> RunSteps | None:
-        now = progress()
-        return RunSteps(now.weighted_samples * steps // now.weighted_target, steps) if now.target_samples else None
-
-    follow(scheduler, current_step)
 
 
 def stretch_schedule(scheduler: Any, where: Callable[[], RunSteps], steps: int, setting: str) -> None:
@@ -176,11 +142,6 @@ class ScriptLimit:
         return math.ceil(steps / min(1.0, self._loop.steps.scale)) if self._by_steps else steps
 
     @property
-    def reached(self) -> bool:
-        """Whether the limit is below the run's target, and all nodes together have reached the limit."""
-        return self._is_below_target() and self._loop.progress().weighted_samples >= self._samples
-
-    @property
     def is_cut_short(self) -> bool:
         """Whether the run has a target, and that target is below the Trainer's limit or the limit is not known."""
         target = self._loop.progress().weighted_target
@@ -189,14 +150,6 @@ class ScriptLimit:
     def end(self) -> int:
         """Return the run's progress at which the training ends; 0 if it has no end."""
         return self._samples if self._is_below_target() else self._loop.run().target or self._samples
-
-    def progress(self) -> Progress:
-        """Return the run's progress, with the Trainer's limit as its target if the limit is lower."""
-        progress = self._loop.progress()
-        if not self._is_below_target():
-            return progress
-        extra, fraction = progress.extra_samples, min(1.0, progress.weighted_samples / self._samples)
-        return replace(progress, target_samples=self._samples + extra, extra_target=extra, fraction=fraction)
 
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and the length of this training in steps of one machine; None if it has no end."""
@@ -215,33 +168,6 @@ class ScriptLimit:
 
     def _is_below_target(self) -> bool:
         return 0 < self._samples * _TOLERANCE < self._loop.progress().weighted_target
-
-
-class OwnSteps:
-    """Estimates how many steps this node has left, from its share of the samples that the run has trained recently."""
-
-    def __init__(self, step_samples: int, step: int, progress: Progress) -> None:
-        """Begin to measure at the run's current progress.
-
-        step_samples: the samples in a full step.
-        step: the number of steps that this node has made so far.
-        """
-        self._step_samples = step_samples
-        self._since = self._next = (step, progress.samples)
-        """Pairs of this node's steps and the run's samples.
-
-        The measurement starts at `_since`. After `_LATELY` steps from `_next`, its start moves to `_next`.
-        """
-
-    def left(self, step: int, progress: Progress) -> int | None:
-        """Return how many more steps this node will make; None if the run has no target."""
-        if not progress.target_samples:
-            return None
-        if step - self._next[0] >= _LATELY:
-            self._since, self._next = self._next, (step, progress.samples)
-        made, trained = step - self._since[0], progress.samples - self._since[1]
-        steps_per_sample = (made + _ALIKE) / (trained + _ALIKE * self._step_samples * progress.nodes)
-        return max(0, math.ceil((progress.target_samples - progress.samples) * steps_per_sample))
 
 
 class OwnBestWarning:

@@ -11,7 +11,7 @@ from adpsgd_node.trainer.weighted_backward import UNWEIGHTED
 class Accumulation(int):
     """A Trainer's own number of micro-batches in a step, with which `index % number` finds the ends of a divided step.
 
-    Both Trainers step where that remainder is 0. A smaller plain number could take over only at its own multiples, and
+    Transformers steps where that remainder is 0. A smaller plain number could take over only at its own multiples, and
     would end up in saved settings and in the length of schedules.
     """
 
@@ -64,28 +64,3 @@ class StepCheck:
             # One change may be the update for the whole step. With only two micro-batches, that cannot be told.
             if len(readings) >= min(3, self._division.whole):
                 self._reason = f"the moving average of the weights in `{name}` advances with each micro-batch"
-
-
-class StepLimit:
-    """Keeps a Trainer's `global_step` from getting ahead of the run.
-
-    With extra samples, a node makes more divided steps than one machine makes whole ones. If all of them counted, the
-    Trainer would reach `max_steps` before the run's end, and resume from its checkpoints in too late an epoch.
-    """
-
-    def __init__(self, loop: Loop, global_step: int) -> None:
-        self._loop = loop
-        self._head_start = max(0, global_step - self._run_step())
-        """The steps of a Trainer that has resumed from a checkpoint of another run."""
-
-    def allows(self, global_step: int) -> bool:
-        """Return whether the Trainer may count the step that has just ended, and so reach `global_step`."""
-        steps, run, count = self._loop.steps, self._loop.run(), global_step - self._head_start
-        # The step that the run is in may count already, unless it would end an epoch or the training.
-        end, size = steps.samples_at(count, 1.0), self._loop.epoch_samples
-        is_last = 0 < run.target <= end or (size > 0 and not end % size)
-        return steps.no_op or run.ended or count <= self._run_step() + (not is_last)
-
-    def _run_step(self) -> int:
-        run = self._loop.run()
-        return self._loop.steps.steps_at(run.progress - run.unearned, 1.0)

@@ -176,9 +176,13 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             return
         if not (loop_of(node).agreement.is_on and trainer.enable_validation):  # else each validation decides
             self._ending.warn_of_own_best()
-        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
         every = trainer.log_every_n_steps  # 0: never, as with `barebones`
-        if isinstance(loss, torch.Tensor) and every and batch_idx % every == 0:
+        if every and batch_idx % every == 0:
+            self._report(trainer, node, outputs)
+
+    def _report(self, trainer: Any, node: Node, outputs: Any) -> None:
+        loss = outputs.get("loss") if isinstance(outputs, dict) else outputs
+        if isinstance(loss, torch.Tensor):
             node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": _whole_loss(trainer, loss)})
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
@@ -227,10 +231,11 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         if self._average is not None:
             self._average.close()
 
-    def _finish_before_callbacks(self, trainer: Any, node: Node) -> None:
+    def _finish_before_callbacks(self, trainer: Any, node: Node, outputs: Any) -> None:
         """Agree on the final model before the last validation and checkpoint, unless that model is yet to be chosen."""
         loop = loop_of(node)
         if not (loop.steps.detached or self._load_best or loop.host.keeps_best() or _may_load_average(trainer)):
+            self._report(trainer, node, outputs)
             loop.driver.finish(FinishReason.LAST_EPOCH)
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:

@@ -54,11 +54,11 @@ class FitPace:
     """Paces one Trainer. All its ranks make the same calls."""
 
     def __init__(
-        self, trainer: Any, loop: Loop, length: RunLength, memory: FitMemory, finish: Callable[[], None]
+        self, trainer: Any, loop: Loop, length: RunLength, memory: FitMemory, finish: Callable[[Any], None]
     ) -> None:
         """Take over the Trainer's loops until `close`.
 
-        finish: called before the callbacks of a step after which the node trains no more.
+        finish: gets the outputs of a step after which the node trains no more, before that step's callbacks.
         """
         self.replay = Replay(trainer, has_metrics=bool(memory.metrics))
         self.is_over = False
@@ -110,7 +110,7 @@ class FitPace:
                 self._begin_iteration()
             outputs = plain_type(optimization).run(optimization, *given)
             if self.is_on:
-                self._end_iteration()
+                self._end_iteration(outputs)
             return outputs
 
         override(fit_loop, Patch.PACED_FIT, on_advance_start=on_advance_start)
@@ -258,7 +258,7 @@ class FitPace:
 
     # After an iteration
 
-    def _end_iteration(self) -> None:
+    def _end_iteration(self, outputs: Any) -> None:
         _pause()
         trainer, progress, step = self._trainer, self._progress, self._step
         if not progress.is_automatic:
@@ -279,9 +279,9 @@ class FitPace:
         this = self._loop.passes.current
         if ends_epoch and self._has_whole_epochs and this is not None and not self._loop.steps.detached:
             self._loop.end_pass(this)  # the nodes may agree on their model here
-        self._end_if_over(ends_epoch=ends_epoch)
+        self._end_if_over(outputs, ends_epoch=ends_epoch)
 
-    def _end_if_over(self, *, ends_epoch: bool) -> None:
+    def _end_if_over(self, outputs: Any, *, ends_epoch: bool) -> None:
         loop = self._loop
         if loop.is_leaving:
             return
@@ -290,7 +290,7 @@ class FitPace:
             self.replay.switch(is_on=False)
         # The other nodes must not wait for the dry steps and the validations that this Trainer has left.
         if self.is_over or (loop.run().ended and not self.replay.is_on):
-            self._finish()
+            self._finish(outputs)
 
     def _validates(self, *, is_due: bool) -> bool:
         """Return whether the Trainer validates after the present batch. is_due: whether Lightning would."""

@@ -89,7 +89,6 @@ class Patch(enum.Enum):
         "`on_step_begin` and `on_step_end` of Transformers",
         "make the steps of other nodes dry, and divide those of this node",
     )
-    DIVIDING_TRAINER = Scope.ALL, "`run` of Lightning's optimization loop", "divide the steps of a Trainer"
     SCHEDULER = (
         Scope.ALL,
         "`step` of a scheduler, and of an object that may be one",

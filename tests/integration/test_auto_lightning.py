@@ -19,20 +19,26 @@ SCRIPT = f"""
 import json, pathlib, time, torch
 import lightning.pytorch as pl
 torch.manual_seed(0)
-inputs, seen, here = torch.randn({SIZE}, 8), [], pathlib.Path.cwd()
+inputs, seen, indices, here = torch.randn({SIZE}, 8), [], [], pathlib.Path.cwd()
+
+class Layer(torch.nn.Linear):
+    def forward(self, rows):
+        output = super().forward(inputs[rows])
+        output.register_hook(lambda _: seen.extend(rows.tolist()))
+        time.sleep(0.02)
+        return output
 
 class Net(pl.LightningModule):
     def __init__(self):
         super().__init__()
-        self.layer = torch.nn.Linear(8, 1)
-    def training_step(self, rows):
-        seen.extend(rows.tolist())
+        self.layer = Layer(8, 1)
+    def training_step(self, rows, index):
+        indices.append(index)
         if len(seen) >= 5 * {BATCH}:  # neither node may end the run before the other has trained
             (here / "trains").touch()
             while len(list(here.parent.glob("*/trains"))) < 2:
                 time.sleep(0.01)
-        time.sleep(0.01)
-        return (self.layer(inputs[rows]) - inputs[rows].sum(1, keepdim=True)).square().mean()
+        return (self.layer(rows) - inputs[rows].sum(1, keepdim=True)).square().mean()
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, self.trainer.estimated_stepping_batches)
@@ -41,7 +47,8 @@ class Net(pl.LightningModule):
 model, trainer = Net(), pl.Trainer(accelerator="cpu", max_epochs={EPOCHS}, barebones=True)
 trainer.fit(model, torch.utils.data.DataLoader(range({SIZE}), {BATCH}, shuffle=True))
 torch.save(model.state_dict(), "own.pt")
-json.dump(dict(seen=seen, rate=trainer.optimizers[0].param_groups[0]["lr"]), open("result.json", "w"))
+rate = trainer.optimizers[0].param_groups[0]["lr"]
+json.dump(dict(seen=seen, indices=indices, steps=trainer.global_step, rate=rate), open("result.json", "w"))
 """
 
 
@@ -62,5 +69,6 @@ async def test_two_nodes_share_the_epochs_of_lightning_and_save_the_runs_model(n
     seen = collections.Counter(row for result in results for row in result["seen"])
     assert len(seen) == SIZE
     assert seen.total() == pytest.approx(EPOCHS * SIZE, rel=0.2), "no-op steps see a few more samples"
-    ahead = [(1 - result["rate"] / 0.1) * EPOCHS * SIZE - len(result["seen"]) for result in results]
-    assert max(ahead) > BATCH, "a schedule also counts the other node's samples"
+    for result in results:
+        assert (result["steps"], result["rate"]) == (EPOCHS * SIZE // BATCH, pytest.approx(0))
+        assert set(result["indices"]) == set(range(SIZE // BATCH))

@@ -148,8 +148,10 @@ def lightning(device: str, waits: Waits, daemon: RunDaemon) -> float:
             self.log("norm", batch.norm())
             return 0 * self.layers(batch).sum() + waits.step
 
-        def on_train_epoch_end(self) -> None:
-            waits.step, self.before = 0, daemon.model_buffer.header.loss
+        def optimizer_step(self, *given: Any) -> None:
+            super().optimizer_step(*given)
+            if self.trainer.is_last_batch:  # the node finishes before the callbacks of this step
+                waits.step, self.before = 0, daemon.model_buffer.header.loss
 
         def configure_optimizers(self) -> Any:
             return torch.optim.AdamW(self.parameters())

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 from adpsgd_node.integrations import lightning, transformers
-from adpsgd_node.integrations.step_count import first_count
 from adpsgd_node.model_buffer.header import DataParallelRank
 from support.framework_trainers import lightning_trainer, transformers_trainer
 
@@ -22,23 +21,6 @@ pytestmark = pytest.mark.extended
 
 ROWS = [{"labels": torch.ones(1)}] * 100
 TWO = DataParallelRank(0, 2)
-
-
-@pytest.mark.parametrize(
-    ("stored", "run_step_then", "run_step", "has_own_model", "expected"),
-    [
-        pytest.param(70, 70, 70, True, 70, id="a stop"),
-        pytest.param(70, 70, 75, True, 75, id="a kill of the script"),
-        pytest.param(70, 70, 30, True, 30, id="a kill of the node"),
-        pytest.param(35, 70, 50, True, 35, id="a kill of two nodes"),
-        pytest.param(70, 70, 90, False, 70, id="others have trained on"),
-        pytest.param(70, 35, 30, True, 65, id="a kill, and twice the batch"),
-        pytest.param(0, 0, 70, True, 70, id="a version that stored no count"),
-        pytest.param(0, 0, 70, False, 0, id="a new node"),
-    ],
-)
-def test_the_first_count_follows_the_model(stored, run_step_then, run_step, has_own_model, expected):
-    assert first_count(stored, run_step_then, run_step, has_own_model=has_own_model) == expected
 
 
 class Net(nn.Linear):
