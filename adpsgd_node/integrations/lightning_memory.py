@@ -50,7 +50,7 @@ class FitMemory:
         self.was_validating = bool(stored_data(snapshot, _IS_VALIDATING))
         """Whether the earlier start has ended in the validation of the step after its stored count."""
         stored = stored_data(snapshot, _METRICS, {})
-        self.metrics = {name: torch.tensor(float(text)) for name, text in stored.items()}
+        self.metrics = {name: torch.tensor(float(text), device="cpu") for name, text in stored.items()}
         """The Trainer's `callback_metrics` after its last validation."""
         trainer.callback_metrics.update(self.metrics)
 
