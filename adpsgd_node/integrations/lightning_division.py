@@ -33,7 +33,7 @@ class DividedFit:
         self._trainer = trainer
         self._division = loop.division
         self.check = StepCheck(loop)
-        loop.division.offer(trainer.accumulate_grad_batches, any_part=True)
+        loop.division.offer(trainer.accumulate_grad_batches)
 
     def next_part(self) -> int:
         """Begin a step, and return how many micro-batches the node computes of a whole one."""

@@ -72,7 +72,7 @@ class TrainerDivision:
         """The micro-batches that the epoch has had so far, dry ones included."""
         self._epoch_batches: int | None = None
         """The micro-batches that the Trainer's loop allows in the epoch; None if that loop has not shown them."""
-        self._division.offer(self._whole, any_part=True)
+        self._division.offer(self._whole)
 
     def epoch_began(self) -> None:
         self._fetched, args = 0, self._trainer.args

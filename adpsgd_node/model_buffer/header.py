@@ -300,9 +300,7 @@ class Header(ctypes.Union):
     """The rest of that request; see `Position` in `trainer/own_checkpoint.py`."""
     accumulation = _Field(_TRAINER + 576, WHOLE, int)
     """The micro-batches in a whole step of a script whose steps can be divided; otherwise 0."""
-    any_part = _Field(_TRAINER + 584, WHOLE, int)
-    """1 if a step can have any smaller number of micro-batches, and 0 if it must be a divisor of `accumulation`."""
-    has_fixed_steps = _Field(_TRAINER + 704, WHOLE, int)
+    has_fixed_steps = _Field(_TRAINER + 584, WHOLE, int)
     """1 if that script cannot make more steps than on one machine, so that only larger parts train extra samples."""
     own_part = _Field(_TRAINER + 592, WHOLE, int)
     """The micro-batches in the step under way. The script follows `part` at the next step where it can."""

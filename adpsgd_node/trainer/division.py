@@ -32,7 +32,7 @@ class Division:
         self.says_why = True
         """False while the summary of `--auto` is yet to come, which has that sentence."""
         self._steps, self._header, self._view, self._wake = steps, header, view, wake
-        header.accumulation = header.own_part = header.any_part = header.has_fixed_steps = 0
+        header.accumulation = header.own_part = header.has_fixed_steps = 0
 
     def decline(self, reason: str) -> None:
         """Keep the script's steps whole from here on, and say why, if the run would have divided them."""
@@ -48,15 +48,13 @@ class Division:
         """Whether the run divides steps at all."""
         return bool(self._view.divides or self.forced)
 
-    def offer(self, whole: int, *, any_part: bool = False, has_fixed_steps: bool = False) -> None:
+    def offer(self, whole: int, *, has_fixed_steps: bool = False) -> None:
         """Offer to divide steps of `whole` micro-batches; 0 withdraws the offer. The step under way counts as whole.
 
-        any_part: whether a part may be any number up to `whole`, and not only one of its divisors.
         has_fixed_steps: whether the script cannot make more steps than on one machine. It then follows `wanted_mean`.
         """
         self._header.has_fixed_steps = has_fixed_steps
         self.whole = self._header.accumulation = whole
-        self._header.any_part = any_part
         self._set(whole)
 
     def wanted(self) -> int:
@@ -66,8 +64,7 @@ class Division:
     def wanted_mean(self) -> float:
         """Like `wanted`, but with the fraction that the part of a script with fixed steps may have."""
         part, whole = self.forced or self._view.part, self.whole
-        fits = 0 < part < whole and (self._header.any_part or not whole % part)
-        return part if fits and not self._steps.detached else whole
+        return part if 0 < part < whole and not self._steps.detached else whole
 
     def next_step(self, part: int = 0) -> int:
         """Fix and return the micro-batches of the next step, and of all steps until the next call.

@@ -223,7 +223,7 @@ class Node:
         if not division.is_on or self._loop.steps.detached:
             return whole
         if division.whole != whole:
-            division.offer(whole, any_part=True)
+            division.offer(whole)
         return division.next_step()
 
     def sampler(self, data: Sized, *, whole: bool = False, batch_size: int | None = None) -> NodeSampler:

@@ -125,7 +125,7 @@ class Replica:
 
     def _choose_part(self, now: float) -> None:
         script, is_fixed = self._case.script, self._case.fixed_steps
-        offer = Offer(whole=script.accumulation, part=self.part, any_part=is_fixed, has_fixed_steps=is_fixed)
+        offer = Offer(whole=script.accumulation, part=self.part, has_fixed_steps=is_fixed)
         mean = self.controller.part(offer, now, may_divide=True)
         if is_fixed:
             mean = choose_part(mean, offer.whole, self.lead, (1 - self.done) * script.steps)

@@ -122,7 +122,7 @@ class Accumulation:
         offer = self.whole, not self._loop.ends_with_its_stream
         if offer != self._offered and self._division.is_on:
             self._offered = offer
-            self._division.offer(self.whole, any_part=True, has_fixed_steps=offer[1])
+            self._division.offer(self.whole, has_fixed_steps=offer[1])
 
     def _read_gradient(self) -> tuple[int, int] | None:
         gradient = None if self._watched is None else self._watched.grad

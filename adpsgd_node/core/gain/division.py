@@ -49,8 +49,6 @@ class Offer:
     """A: the script's own accumulation."""
     part: int
     """The micro-batches in its present steps."""
-    any_part: bool = False
-    """Whether a part need not be a divisor of A."""
     optimizer_time: float = 0.0
     """The time of an optimizer step, divided by that of A micro-batches."""
     has_fixed_steps: bool = False
@@ -59,7 +57,7 @@ class Offer:
     def parts(self) -> list[int]:
         """Return the parts that are worth a look, the largest first."""
         parts = {math.ceil(self.whole / divisor) for divisor in range(1, MAX_DIVISOR + 1)}
-        return sorted((part for part in parts if self.any_part or not self.whole % part), reverse=True)
+        return sorted(parts, reverse=True)
 
 
 def best_part(offer: Offer, situation: Situation, estimates: Estimates, interval: float) -> int:
@@ -124,7 +122,7 @@ def expected(
     """
     # In the divided cells of `benchmarks/rates`, the gradients have about the square of the changes' similarity.
     noise, choices = 1 - similarity**2, []
-    for part in Offer(whole=accumulation, part=accumulation, any_part=True).parts():
+    for part in Offer(whole=accumulation, part=accumulation).parts():
         divisor = accumulation / part
         steps = max(1.0, interval, link_steps * divisor)
         # Only the run will show how far its steps move the weights.

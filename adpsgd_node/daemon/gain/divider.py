@@ -42,7 +42,6 @@ class Divider:
         offer = Offer(
             whole=whole,
             part=own,
-            any_part=bool(header.any_part),
             optimizer_time=header.optimizer_time,
             has_fixed_steps=bool(header.has_fixed_steps),
         )

@@ -34,8 +34,8 @@ def test_there_are_about_as_many_parts_as_nodes(nodes, best):
     assert part(nodes) == part(nodes, Estimates()) == best
 
 
-def test_a_part_is_a_divisor_unless_the_script_can_make_any():
-    assert (part(2, whole=7, part=7), part(2, whole=7, part=7, any_part=True)) == (1, 3)
+def test_a_part_need_not_be_a_divisor():
+    assert part(2, whole=7, part=7) == 3
 
 
 def test_slow_machines_count_by_their_speed():
@@ -61,7 +61,7 @@ def measured(speeds, *, done=0.5, least_weight=0.0):
 
 
 def settled_part(controller, *, has_fixed_steps=True):
-    offer = {"whole": 32, "any_part": True, "has_fixed_steps": has_fixed_steps}
+    offer = {"whole": 32, "has_fixed_steps": has_fixed_steps}
     wanted = controller.part(Offer(part=32, **offer), 200, may_divide=True)
     assert controller.part(Offer(part=math.ceil(wanted), **offer), 200, may_divide=True) == wanted
     return wanted
@@ -186,7 +186,7 @@ def test_an_estimate_for_many_machines_does_not_stop_at_the_first_ceiling():
 
 
 def test_a_step_has_at_most_sixteen_parts():
-    assert min(Offer(whole=32, part=32, any_part=True).parts()) == 2
+    assert min(Offer(whole=32, part=32).parts()) == 2
 
 
 def test_a_slow_link_keeps_whole_steps_even_if_the_ceiling_limits_their_gain():
