@@ -81,6 +81,8 @@ class Iterations:
         self._stand_ins: StandIns
         self._optimizers: Sequence[Optimizer] = ()
         self._trained: set[int] = set()
+        self._known: set[int] | None = None
+        """The `id` of each parameter of the model and its optimizers; None if FSDP replaces these in each call."""
         self._thread = 0
         self._repeats_calls = True
         self._remembers = self._has_computed = False
@@ -110,6 +112,8 @@ class Iterations:
         self._stand_ins = StandIns(optimizers)
         self._trained = set()
         self._note_parameters()
+        is_plain = all(type(parameter) is nn.Parameter for parameter in model.parameters())
+        self._known = self._trained | set(map(id, model.parameters())) if is_plain else None
         self.calls = Calls(self._trained, self._generators, devices[0])
         self.calls.intercept = self.passing
         self.is_on, self.is_passing = True, False
@@ -320,7 +324,7 @@ class Iterations:
 
         if self._retained:
             give_retained(self._retained, functools.partial(gradients_of, self._retained))
-        if leaves := other_leaves(starts, nodes, repeated, self._trained if may_be_other else None):
+        if leaves := other_leaves(starts, nodes, repeated, self._trained if may_be_other else self._known):
             self._leaf_gradients.give(leaves, functools.partial(gradients_of, leaves))
         elif has_activations and _frees_whole_graph(options):
             free_activations(nodes_behind(listed(tensors)) if repeated else nodes)
