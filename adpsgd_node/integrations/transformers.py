@@ -172,7 +172,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """End training if the run has ended, and leave out what this node has been through or has missed."""
         if self.node is None:
             return
-        self.node.leave_if_told()
+        self._leave_if_told(self.node)
         if self._is_passing:
             return
         self._limit.warn_if_below_target()
@@ -207,7 +207,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Mark the node as busy, so that an evaluation does not look like a stall. Called after each of its batches."""
         if self.node is not None:
-            self.node.leave_if_told()
+            self._leave_if_told(self.node)
         if self._early_stop is not None:
             self._early_stop.evaluating = True
         if self.node is not None and not self.node.should_stop:
@@ -269,6 +269,12 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Join the run with the Trainer's model, unless the options name another. `--auto` replaces this method."""
         del loader
         return join(options.pop("model", model), optimizers, **options)
+
+    def _leave_if_told(self, node: Node) -> None:
+        """Raise `SystemExit` if the node leaves the run, after storing the step at which a restart resumes."""
+        if self._loop.is_leaving:
+            self._loop.memory.remember(always=True)
+        node.leave_if_told()
 
     def _most_samples(self, state: Any) -> int:
         """Return the samples in the Trainer's epochs; 0 if their number does not limit the training."""

@@ -77,7 +77,10 @@ class TrainerMemory:
 
     def withhold(self, args: Any, control: Any) -> None:
         """Keep the Trainer from doing again what an earlier start has done at the present count."""
-        if not self.count.is_repeated(self._state.global_step):
+        count, history = self._state.global_step, self._state.log_history
+        if not self.count.is_repeated(count):
+            # An earlier start may have been stopped between its log and its checkpoint.
+            control.should_log &= not (history and history[-1].get("step") == count and "loss" in history[-1])
             return
         control.should_save = False
         control.should_log &= self._is_repeating  # only on the console
@@ -138,13 +141,19 @@ class TrainerMemory:
         # Without a metric to compare, a Trainer keeps no best model.
         of_best = Role.HISTORY if self._state.best_metric is None else Role.DECIDED
         return [
-            *self.count.capture(max(self._state.global_step, self.first)),
+            *self.count.capture(self._completed_count()),
             Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
             Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
             Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),
             Value(place=_BEST, role=of_best.value, data=_as_json(self._fields(_OF_BEST))),
             Value(place=_PATIENCE, role=of_best.value, data=_as_json(waited)),
         ]
+
+    def _completed_count(self) -> int:
+        """Return the latest count that has had its evaluation and its checkpoint, which a stop may have prevented."""
+        control = getattr(self._trainer, "control", None)
+        is_open = control is not None and (control.should_evaluate or control.should_save)
+        return max(int(self._state.global_step) - is_open, self.first)
 
     def _fields(self, names: tuple[str, ...]) -> dict[str, Any]:
         return {name: value for name, value in vars(self._state).items() if name in names}

@@ -7,9 +7,12 @@ present one: only its callbacks and its scheduler hear of these, and it neither 
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
+
+from transformers.trainer import Trainer
 
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.integrations.paced_count import PacedCount
@@ -22,6 +25,8 @@ from adpsgd_node.trainer.rate.override import give_back_type, override, plain_ty
 from adpsgd_node.trainer.rate.schedule import catch_up
 
 _OF_TRAINER = ("_run_epoch", "get_batch_samples", "training_step", "_maybe_log_save_evaluate")
+_REPEATED = ("floating_point_ops", "_clip_grad_norm", "_get_grad_norm")
+"""Methods that walk through all modules, which would take half of a dry step. There they return their last result."""
 _OF_HANDLER = ("on_epoch_begin", "on_step_begin", "on_step_end")
 _ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which a Trainer averages its loss. Early versions lack the second."""
@@ -73,15 +78,21 @@ class PacedTrainer:
         """Whether the last step was not counted, so that callbacks have seen the present `global_step` already."""
         self._own: dict[str, Callable[..., Any]] = {}
         self._of_instances: list[tuple[Any, dict[str, Any]]] = []
-        self._replace(trainer, _OF_TRAINER)
-        self._replace(trainer.callback_handler, _OF_HANDLER)
+        self._results: dict[str, Any] = {}
+        """What each of the `_REPEATED` methods has returned last."""
+        repeated = {name: functools.partial(self._repeat, name) for name in _REPEATED if _is_unchanged(trainer, name)}
+        self._replace(trainer, self._methods(_OF_TRAINER) | repeated)
+        self._replace(trainer.callback_handler, self._methods(_OF_HANDLER))
 
-    def _replace(self, thing: Any, names: tuple[str, ...]) -> None:
-        self._own |= {name: getattr(thing, name) for name in names if hasattr(thing, name)}
+    def _methods(self, names: tuple[str, ...]) -> dict[str, Callable[..., Any]]:
+        return {name: getattr(self, "_" + name.lstrip("_")) for name in names}
+
+    def _replace(self, thing: Any, methods: dict[str, Callable[..., Any]]) -> None:
+        names = [name for name in methods if hasattr(thing, name)]
+        self._own |= {name: getattr(thing, name) for name in names}
         # A method that the script has set on the object itself would hide that of the new class.
         self._of_instances.append((thing, {name: vars(thing).pop(name) for name in names if name in vars(thing)}))
-        methods = {name: getattr(self, "_" + name.lstrip("_")) for name in names if name in self._own}
-        override(thing, Patch.PACING_TRAINER, **methods)
+        override(thing, Patch.PACING_TRAINER, **{name: staticmethod(methods[name]) for name in names})
 
     def close(self) -> None:
         """Give the Trainer its own methods back."""
@@ -222,6 +233,11 @@ class PacedTrainer:
         self._loss = self._loss + loss.detach()
         return loss
 
+    def _repeat(self, name: str, /, *given: Any, **named: Any) -> Any:
+        if not self._dry_batches or name not in self._results:
+            self._results[name] = self._own[name](*given, **named)
+        return self._results[name]
+
     def _on_step_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
         return control if self._is_uncounted else self._own["on_step_begin"](args, state, control, **named)
 
@@ -258,6 +274,11 @@ class PacedTrainer:
         result = self._own["_maybe_log_save_evaluate"](loss_sum, *given, **named)
         self._counted_loss = loss_sum.clone()
         return result
+
+
+def _is_unchanged(trainer: Any, name: str) -> bool:
+    """Return whether a Trainer has the library's own method of this name."""
+    return getattr(getattr(trainer, name, None), "__module__", "") == Trainer.__module__
 
 
 def _cannot_repeat_step(trainer: Any, loop: Loop) -> bool:

@@ -85,8 +85,8 @@ class Patch(enum.Enum):
     DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
     PACING_TRAINER = (
         Scope.ALL,
-        "`_run_epoch`, `get_batch_samples`, `training_step`, `_maybe_log_save_evaluate`, `on_epoch_begin`, "
-        "`on_step_begin` and `on_step_end` of Transformers",
+        "`_run_epoch`, `get_batch_samples`, `training_step`, `_maybe_log_save_evaluate`, `floating_point_ops`, "
+        "`_clip_grad_norm`, `_get_grad_norm`, `on_epoch_begin`, `on_step_begin` and `on_step_end` of Transformers",
         "make the steps of other nodes dry, and divide those of this node",
     )
     SCHEDULER = (

@@ -13,6 +13,7 @@ from torch.utils.data import IterableDataset
 from transformers import BatchEncoding, Trainer, TrainerCallback, default_data_collator
 
 from adpsgd_node.integrations.transformers import AdpsgdCallback
+from adpsgd_node.model_buffer import Command
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import division
 from support.framework_trainers import transformers_trainer
@@ -75,7 +76,7 @@ class Events(TrainerCallback):
 
     def on_log(self, args, state, control, logs, **_):
         if "loss" in logs:
-            self._note("log", state, round(logs["loss"], 3), logs["learning_rate"])
+            self._note("log", state, round(logs["loss"], 3), logs["learning_rate"], logs["grad_norm"] > 0)
 
     def on_evaluate(self, args, state, control, **_):
         self._note("evaluate", state)
@@ -173,6 +174,26 @@ def test_a_restart_repeats_no_evaluation_and_no_checkpoint(run, tmp_path, kept) 
     assert starts[1].steps_of("step_begin") == list(range(kept // 10, 60))
     for event in ("evaluate", "save", "log"):
         assert starts[0].steps_of(event) + starts[1].steps_of(event) == alone.steps_of(event)
+
+
+def test_the_evaluation_and_the_checkpoint_that_a_stop_has_prevented_follow_the_restart(run, tmp_path) -> None:
+    arguments = INTERVALS | {"logging_steps": 7, "data": ROWS[:200]}
+    trainer_of(tmp_path / "alone", alone := Events(), **arguments).train()
+    daemon = run(target_samples=600, script_folder=str(tmp_path / "kept"))
+
+    class Stop(TrainerCallback):
+        def on_prediction_step(self, args, state, control, **_):
+            if state.global_step == 28:
+                header = daemon.model_buffer.header
+                header.leaving, header.command = 1, Command.STOP
+
+    with pytest.raises(SystemExit):
+        trainer_of(tmp_path / "node", events := Events(), Stop(), ours := AdpsgdCallback(), **arguments).train()
+    ours.node.detach()
+    run(target_samples=600, samples_before=280, script_folder=str(tmp_path / "kept"))
+    trainer_of(tmp_path / "node", events, AdpsgdCallback(), **arguments).train()
+    for event in ("evaluate", "save", "log"):
+        assert events.steps_of(event) == alone.steps_of(event)
 
 
 def test_a_scheduler_of_another_class_is_called_for_each_step_of_the_run(run, tmp_path) -> None:
