@@ -289,11 +289,13 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
     def _is_passing(self) -> bool:
         return self._steps is not None and self._steps.is_passing
 
+    @property
+    def _has_dry_steps(self) -> bool:
+        return self._steps is not None and not self._steps.has_own_loop
+
     def _count(self, state: Any) -> int:
         """Return the count for which the Trainer stands. A loop without dry steps has only its own in `global_step`."""
-        if self._steps is not None and not self._steps.has_own_loop:
-            return int(state.global_step)
-        return self._paced.run_count()
+        return int(state.global_step) if self._has_dry_steps else self._paced.run_count()
 
     def _is_over(self, state: Any) -> bool:
         """Return whether the Trainer has made the last step of the run or of its own limit, or this node leaves."""
@@ -302,12 +304,14 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         return has_left or self._paced.is_over(self._count(state))
 
     def _withhold(self, args: Any, state: Any, control: Any) -> None:
-        """Leave out the logs, evaluations and checkpoints of an earlier start, and those before the first real step.
+        """Leave out the logs, evaluations and checkpoints of an earlier start, and those of a long catching up.
 
-        All steps before that one have the same model, which early stopping would take for a lack of progress.
+        All steps before the first real one have the same model, which early stopping would take for a lack of progress.
         """
         self._memory.withhold(args, control)
-        if not self._loop.steps.made and self._loop.steps.no_op and not self._is_over(state):
+        loop = self._loop
+        is_behind = loop.has_fallen_behind if self._has_dry_steps else loop.skipping
+        if is_behind and not loop.steps.made and not self._is_over(state):
             control.should_log = control.should_evaluate = control.should_save = False
 
     def _request_last_checkpoint(self, args: Any, state: Any, control: Any) -> None:

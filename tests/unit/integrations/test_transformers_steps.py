@@ -176,24 +176,31 @@ def test_a_restart_repeats_no_evaluation_and_no_checkpoint(run, tmp_path, kept) 
         assert starts[0].steps_of(event) + starts[1].steps_of(event) == alone.steps_of(event)
 
 
-def test_the_evaluation_and_the_checkpoint_that_a_stop_has_prevented_follow_the_restart(run, tmp_path) -> None:
-    arguments = INTERVALS | {"logging_steps": 7, "data": ROWS[:200]}
+@pytest.mark.parametrize(("strategy", "step"), [("steps", 28), ("epoch", 20)])
+def test_the_evaluation_and_the_checkpoint_that_a_stop_has_prevented_follow_the_restart(run, tmp_path, strategy, step):
+    arguments = INTERVALS | {
+        "logging_steps": 4,
+        "data": ROWS[:200],
+        "eval_strategy": strategy,
+        "save_strategy": strategy,
+    }
     trainer_of(tmp_path / "alone", alone := Events(), **arguments).train()
     daemon = run(target_samples=600, script_folder=str(tmp_path / "kept"))
 
     class Stop(TrainerCallback):
         def on_prediction_step(self, args, state, control, **_):
-            if state.global_step == 28:
+            if state.global_step == step:
                 header = daemon.model_buffer.header
                 header.leaving, header.command = 1, Command.STOP
 
     with pytest.raises(SystemExit):
         trainer_of(tmp_path / "node", events := Events(), Stop(), ours := AdpsgdCallback(), **arguments).train()
     ours.node.detach()
-    run(target_samples=600, samples_before=280, script_folder=str(tmp_path / "kept"))
+    run(target_samples=600, samples_before=10 * step, script_folder=str(tmp_path / "kept"))
     trainer_of(tmp_path / "node", events, AdpsgdCallback(), **arguments).train()
     for event in ("evaluate", "save", "log"):
         assert events.steps_of(event) == alone.steps_of(event)
+    assert (tmp_path / f"node/checkpoint-{step}/model.safetensors").exists()
 
 
 def test_a_scheduler_of_another_class_is_called_for_each_step_of_the_run(run, tmp_path) -> None:
