@@ -152,7 +152,7 @@ class TrainerMemory:
     def _completed_count(self) -> int:
         """Return the latest count that has had its evaluation and its checkpoint, which a stop may have prevented."""
         control = getattr(self._trainer, "control", None)
-        is_open = control is not None and (control.should_evaluate or control.should_save)
+        is_open = control is not None and bool(control.should_evaluate or control.should_save)
         return max(int(self._state.global_step) - is_open, self.first)
 
     def _fields(self, names: tuple[str, ...]) -> dict[str, Any]:

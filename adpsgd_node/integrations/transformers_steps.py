@@ -278,7 +278,7 @@ class PacedTrainer:
 
 def _is_unchanged(trainer: Any, name: str) -> bool:
     """Return whether a Trainer has the library's own method of this name."""
-    return getattr(getattr(trainer, name, None), "__module__", "") == Trainer.__module__
+    return getattr(getattr(trainer, name, None), "__module__", "") == str(Trainer.__module__)
 
 
 def _cannot_repeat_step(trainer: Any, loop: Loop) -> bool:
