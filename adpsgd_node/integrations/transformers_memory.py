@@ -37,7 +37,7 @@ class TrainerMemory:
     def __init__(self, trainer: Any, state: Any, loop: Loop, paced: PacedCount, own_callback: Any) -> None:
         """trainer: None if another loop calls the callback."""
         self.count = ResumedCount(loop, paced)
-        self.first = state.global_step
+        self.first: int = state.global_step
         """The count at which the Trainer makes its first step."""
         self.saved_at = -1
         """The step of the Trainer's last checkpoint; -1 if it has none."""
