@@ -132,6 +132,24 @@ async def test_a_script_can_be_said_to_train_without_its_unseen_loader(nodes: No
     assert "training is finished" in node.text()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("computes", [False, True])
+async def test_with_compute_calls_forward_also_runs_in_dry_steps(nodes: Nodes, computes: bool) -> None:
+    code = """
+calls = []
+class Counting(nn.Linear):
+    def forward(self, inputs):
+        calls.append(None)
+        return super().forward(inputs)
+model = Counting(8, 1)
+stage(model, sgd(model), Loader(data, 32), 3)
+print("forward had all calls:", len(calls) == 30)
+"""
+    node = start(nodes, code, "--steps=15", *["--compute-calls"] * computes)
+    assert await node.ended() == 0, node.text()
+    assert f"forward had all calls: {computes}" in node.text()
+
+
 FOLD = "other = nn.Linear(8, 1)\nstage(other, sgd(other), loader, 2)\n"
 NEW_HEAD = "model[1] = nn.Linear(8, 5)\nstage(model, sgd(model), loader, 2)\nassert model[1].out_features == 5\n"
 
