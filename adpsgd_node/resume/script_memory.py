@@ -99,6 +99,7 @@ class Destination:
     epoch: int
     in_pass: int
     step: int
+    is_end_of_epoch: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -473,6 +474,8 @@ class ScriptMemory:
     def _has_reached(self, snapshot: Snapshot, point: Point, *, trains: bool) -> bool:
         # A script that has replayed an epoch after resuming no longer has the data of its own checkpoint.
         has_own_data = point.has_resumed and not self._has_replayed(point)
+        # A sum over the epoch's batches would get the batches up to the snapshot twice.
+        has_own_data &= not (point.epoch == snapshot.epoch and point.in_pass < snapshot.in_pass)
         if trains and (has_own_data or not snapshot.values or self._is_edited):
             return True
         if snapshot.step and point.step:
@@ -523,8 +526,11 @@ class ScriptMemory:
         # Restored any later, such a snapshot would replace the newer data from the record.
         if self._phase is Phase.REPEATING and (stored.step <= to.step if stored.step else passes_epoch):
             self._read_loop(point := self._host.point(), again=False)
-            self._restore(self._files, point)
-            self._files.lacks_entry = None
+            if to.is_end_of_epoch:
+                self._restore(self._files, point)
+                self._files.lacks_entry = None
+            else:  # the script is yet to write the entries of that epoch, whose pass may still be unproven
+                self._restore(self._files, point._replace(epoch=to.epoch if point.epoch >= 0 else -1))
         self._files.set_stage(repeats=self._repeats_own_epochs(self._files), skips=True)
 
     def before_training_pass(self, epoch: int) -> None:

@@ -34,6 +34,7 @@ EXACT_IN_CI = {
         loop="while", epochs=3, batches=14, schedule="by hand", validates_every=7, event="script killed"
     ),
 }
+HARD_EXACT_SEEDS = {"a sum over an epoch in which the script resumes": 1014}
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {
     "a snapshot that is older than the left epochs": 29,
@@ -126,6 +127,12 @@ async def test_each_node_makes_the_iterations_of_plain_python(nodes: Nodes, plan
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(200, at_once=1, always=7))
 async def test_a_generated_script_does_exactly_what_it_does_under_plain_python(nodes: Nodes, seed: int) -> None:
+    await assert_is_exact(draw_exact(seed), nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", HARD_EXACT_SEEDS.values(), ids=HARD_EXACT_SEEDS)
+async def test_a_hard_script_does_exactly_what_it_does_under_plain_python(nodes: Nodes, seed: int) -> None:
     await assert_is_exact(draw_exact(seed), nodes)
 
 

@@ -82,7 +82,9 @@ class EpochLeaving:
                 self._epochs.fail(epoch, epoch.obstacle)
             loop.leave_epoch(this)
             steps = self._epochs.record.epochs[epoch.number].loop.get("position", 0)
-            loop.memory.leave(Destination(epoch=epoch.number, in_pass=this.shape.size, step=steps))
+            loop.memory.leave(
+                Destination(epoch=epoch.number, in_pass=this.shape.size, step=steps, is_end_of_epoch=True)
+            )
             raise RoundLeft
         trains = not loop.passes.is_skipped(this, loop.run())
         self._epochs.first_batch(epoch, None if epoch.obstacle else self._reach, trains=trains)

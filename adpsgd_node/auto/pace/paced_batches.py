@@ -43,14 +43,23 @@ class PacedBatches(Batches):
         """Return the pass as the script sees it. handed: the batches that the script has taken before it joined."""
         if self._pass is None:
             assert self._drawing is not None, "the nodes share the pass"
-            inner, left_out = self._drawing.this, 0
-            if isinstance(inner.shape, RestOrder):
-                left_out = inner.shape.size - inner.shape.rest_size
-            self._pass = ScriptPass(inner, self._length(inner), left_out)
+            inner = self._drawing.this
+            length = self._length(inner)
+            self._pass = ScriptPass(inner, length, self._left_out(inner, length))
             self._copies_had = handed  # a stream begins again after them, unless this node starts the run
             for batch in range(handed):
                 self._count(sum(map(len, inner.batches[batch].spans)) if batch < len(inner.batches) else 0)
         return self._pass
+
+    def _left_out(self, inner: Pass, length: int | None) -> int:
+        """Return the samples at an epoch's start that the first pass of a resumed script lacks."""
+        shape, loop = inner.shape, self._assigned.loop
+        if isinstance(shape, RestOrder):
+            return shape.size - shape.rest_size
+        if shape is None or length is None or loop.steps.made or not loop.restored.by_script:
+            return 0
+        # A wrapper of the sampler skips these batches, as that of Accelerate's `skip_first_batches` does.
+        return max(0, shape.length - length) * shape.batch
 
     def _length(self, inner: Pass) -> int | None:
         """Return the batches that one machine has in a pass; None if they are not known. For a stream, a guess."""
