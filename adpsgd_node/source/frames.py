@@ -16,8 +16,8 @@ from typing import Any
 
 from adpsgd_node.source.formula import as_numbers
 from adpsgd_node.source.scope import Scope, scope_of
-from adpsgd_node.source.syntax import Loop, quoted
-from adpsgd_node.source.values import UNKNOWN, Namespace, value_of
+from adpsgd_node.source.syntax import Loop, quoted, variables
+from adpsgd_node.source.values import UNKNOWN, Namespace, is_optimizer, value_of
 
 MAX_FRAMES = 32
 """Most frames of the script and its libraries that are read, from the innermost on."""
@@ -51,6 +51,14 @@ class Running:
     def loops(self) -> list[Loop]:
         """The function's loops that are running, the outermost first."""
         return self.scope.loops_at(self.line)
+
+    @property
+    def loops_around_step(self) -> list[Loop]:
+        """The running loops, without one over the script's optimizers, which is a part of a step."""
+        return [loop for loop in self.loops if not self._is_over_optimizers(loop)]
+
+    def _is_over_optimizers(self, loop: Loop) -> bool:
+        return isinstance(loop, ast.For) and any(is_optimizer(self.value(name)) for name in variables(loop.target))
 
     @functools.cached_property
     def statement(self) -> ast.stmt:

@@ -94,7 +94,7 @@ class LoopCode:
                 self._search(places, depth)
 
     def _add_frame(self, running: Running) -> None:
-        frame, loops = running.frame, tuple(running.loops)
+        frame, loops = running.frame, tuple(running.loops_around_step)
         code, is_first = frame.f_code, self.outer is None
         self.outer = self.outer or OuterLoop(code, loops[0])
         found = Code(
@@ -187,7 +187,7 @@ def _frames_of_loop() -> Iterator[Running]:
     frames = running_frames()
     top = next((at for at, one in enumerate(frames) if isinstance(one.scope.node, ast.Module)), len(frames))
     frames = frames[: top + 1][::-1]
-    looping = [at for at, one in enumerate(frames) if one.loops]
+    looping = [at for at, one in enumerate(frames) if one.loops_around_step]
     if own := [at for at in looping if not is_installed(frames[at].scope.file)] or looping:
         yield from frames[own[0] :]
 

@@ -34,7 +34,11 @@ EXACT_IN_CI = {
         loop="while", epochs=3, batches=14, schedule="by hand", validates_every=7, event="script killed"
     ),
 }
-HARD_EXACT_SEEDS = {"a sum over an epoch in which the script resumes": 1014}
+HARD_EXACT_SEEDS = {
+    "a sum over an epoch in which the script resumes": 1014,
+    "a late node whose first own batch is the short one": 1043,
+    "a sum beside a loop over the optimizers": 1048,
+}
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {
     "a snapshot that is older than the left epochs": 29,

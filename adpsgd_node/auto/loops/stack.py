@@ -12,7 +12,6 @@ from adpsgd_node.source.frames import Running, frames, running_frames
 from adpsgd_node.source.loops import is_over_phases, range_of
 from adpsgd_node.source.stages import begins_again
 from adpsgd_node.source.syntax import Loop, called_name, is_at_header, key_of, shown_place, variables, walk
-from adpsgd_node.source.values import is_optimizer
 
 Reading = list[tuple[str, int]]
 """File and line of the function that takes a batch from the loader, and of its callers; the innermost first."""
@@ -64,11 +63,6 @@ class OpenLoop:
         return variables(self.node.target) if isinstance(self.node, ast.For) else []
 
     @property
-    def is_inside_step(self) -> bool:
-        """Whether the loop runs over the script's optimizers."""
-        return any(is_optimizer(self.running.value(one)) for one in self.targets)
-
-    @property
     def is_over_phases(self) -> bool:
         return is_over_phases(self.node, self.running)
 
@@ -86,8 +80,7 @@ class Stack:
     def __init__(self) -> None:
         self.frames = running_frames()[::-1]
         """The frames whose source can be read, the outermost first."""
-        loops = (OpenLoop(node, one) for one in self.frames for node in one.scope.loops_at(one.line))
-        self.loops = [loop for loop in loops if not loop.is_inside_step]
+        self.loops = [OpenLoop(node, one) for one in self.frames for node in one.loops_around_step]
         """The loops that are running, the outermost first."""
 
     def depth_of(self, reading: Reading) -> int | None:

@@ -32,6 +32,8 @@ class PacedBatches(Batches):
         super().__init__(assigned)
         self._cadence, self._position, self._copies = cadence, planner.position, copies
         self._pass: ScriptPass | None = None
+        self._keeps_short_batch = False
+        """Whether only the epoch's short batch is there to copy, which would give the pass too few rows."""
         self._unused: Any = NO_BATCH
         """The one copy that serves for all rounds which the script leaves."""
         self._stream_has_ended = self._had_short_batch = False
@@ -92,7 +94,7 @@ class PacedBatches(Batches):
             return batch
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
-            can_copy=self._copies.has_batch and trains(),
+            can_copy=self._copies.has_batch and not self._keeps_short_batch and trains(),
             prefers_last_copy=self._lacks_short_batch and self._epoch_is_not_last(),
             most_copies=self._most_copies(),
         )
@@ -244,6 +246,7 @@ class PacedBatches(Batches):
             is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
         if not (is_short and self._copies.has_batch):
             self._copies.keep(batch)
+            self._keeps_short_batch = is_short and self._stream is None
 
     def _copy(self, *, is_short: bool) -> Any:
         batch = self._copies.copy()
