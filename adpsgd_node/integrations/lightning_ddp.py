@@ -35,7 +35,8 @@ def open_wrapper(redirection: Any) -> None:
             finally:
                 ITERATIONS.is_passing = True
 
-        was_passing, vars(module)["adpsgd_step"] = ITERATIONS.is_passing, intercepted
+        was_passing = ITERATIONS.is_passing
+        Patch.PACED_FIT.put(module, "adpsgd_step", intercepted)
         with ITERATIONS.passing():
             return redirect(self, wrapper, module, "adpsgd_step", *given, **named)
 
