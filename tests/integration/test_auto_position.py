@@ -80,7 +80,7 @@ for experiment in range(1):
     for fact in ("loader (DataLoader), with 320 samples", f"train.py:{line}\n", "target:  4 epochs", "steps:   whole"):
         assert fact in explained
         assert node.text().count(fact) == 1
-    for decision in ("begins at epoch 0, because", "loop is 1280 samples", "finishes, because the last training pass"):
+    for decision in ("begins at epoch 0, because", "loop is 1280 samples", "finishes, because the script's count"):
         assert decision in node.text()
     assert "only the first" not in node.text()
     assert not node.script_warnings()

@@ -23,6 +23,7 @@ UNCHANGED = f"""
 import json, os, sys, time, torch
 from torch.utils.data import DataLoader
 notes, gate, most_steps = open(sys.argv[1], "a", buffering=1), sys.argv[2], int(sys.argv[3])
+most_steps = 0 if notes.tell() else most_steps
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr={RATE})
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(0, 1 - step / {STEPS}))
@@ -43,7 +44,7 @@ for epoch in range({EPOCHS}):
             if (made := made + 1) == most_steps:
                 sys.exit(0)
 """
-"""Knows nothing of nodes, and ends after `most_steps` steps, as at a time limit; 0 means no limit."""
+"""Knows nothing of nodes, and its first start ends after `most_steps` steps, as at a time limit; 0: no limit."""
 
 ENDLESS = """
 import sys, time, torch, adpsgd_node

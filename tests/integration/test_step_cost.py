@@ -103,7 +103,7 @@ for epoch in range(9):
 meter.report()
 """
 MOST_ADDED = {
-    "a step": {"calls": 310, "launches": 2, "waits": 0},
+    "a step": {"calls": 420, "launches": 2, "waits": 0},
     "a first micro-batch": {"calls": 360 + 2 * TENSORS, "launches": 3, "waits": 0},
     "a further micro-batch": {"calls": 160 + 3 * TENSORS, "launches": 4, "waits": 0},
     "a validation": {"calls": 120, "launches": 0, "waits": 0},

@@ -304,7 +304,8 @@ class BatchCadence:
         assert this is not None, "its batch is fetched"
         # The weights of a step that the end of the pass cuts short would not add up.
         fits = this.length is None or this.handed + self._step_batches <= this.length
-        end = self._loop.passes.end_of(this.inner) if this.length and this.inner.shape else 0
+        waits_at_end = this.length and this.inner.shape and not self._planner.trains_alone
+        end = self._loop.passes.end_of(this.inner) if waits_at_end else 0
         return self._planner.plan(end=end, can_repeat=can_repeat, may_divide=fits and can_repeat)
 
     def _stop_repeating(self) -> None:
@@ -421,7 +422,7 @@ class BatchCadence:
         self._has_stepped = True
         if not is_last:
             self.stepped_samples = self._position.in_pass - self.ahead
-        if not self._generators.are_known:
+        if not (self._generators.are_known or self._planner.trains_alone):
             self._generators.step_ended()
         self._steps_on_batch += 1
         if not ITERATIONS.is_dry:

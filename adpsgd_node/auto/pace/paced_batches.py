@@ -31,7 +31,9 @@ class PacedBatches(Batches):
         """copies: keeps the loader's last real batch, also from pass to pass."""
         super().__init__(assigned)
         self._cadence, self._position, self._copies = cadence, planner.position, copies
+        self._planner = planner
         self._pass: ScriptPass | None = None
+        self._has_kept_whole_batch = False
         self._keeps_short_batch = False
         """Whether only the epoch's short batch is there to copy, which would give the pass too few rows."""
         self._unused: Any = NO_BATCH
@@ -244,8 +246,11 @@ class PacedBatches(Batches):
         self._had_short_batch |= is_short
         if self._stream is not None:  # its batches of other nodes are whole
             is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
-        if not (is_short and self._copies.has_batch):
+        # A node that trains alone saves the time of copying. Should it get a dry step, any batch of the pass will do.
+        is_needed = not (self._planner.trains_alone and self._has_kept_whole_batch)
+        if is_needed and not (is_short and self._copies.has_batch):
             self._copies.keep(batch)
+            self._has_kept_whole_batch |= not is_short
             self._keeps_short_batch = is_short and self._stream is None
 
     def _copy(self, *, is_short: bool) -> Any:

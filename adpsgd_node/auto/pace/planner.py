@@ -40,6 +40,8 @@ class Planner:
     def __init__(self, loop: Loop, pacer: Pacer) -> None:
         self.position = Position(loop.steps)
         self.accumulation = Accumulation(loop)
+        self.trains_alone = False
+        """Whether the latest plan is a whole, real step of a run's only node. No dry step is then to be expected."""
         self._loop = loop
         self._pacer = pacer
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
@@ -54,12 +56,13 @@ class Planner:
         """
         loop, position = self._loop, self.position.samples
         turn = self._pacer.turn(position, end=end, can_repeat=can_repeat)
-        whole = loop.division.whole
+        whole, self.trains_alone = loop.division.whole, not self._pacer.remembers
         if turn is not Turn.REAL or not whole or not may_divide:
             return Plan(turn, position)
         part = loop.on_all_ranks(lambda: self._part(position))
         if part >= whole:
             return Plan(turn, position)
+        self.trains_alone = False
         return Plan(turn, position, self._draw.weights(part, whole, first=first, needs_last=loop.rank.count > 1))
 
     def _part(self, position: float) -> int:
@@ -81,9 +84,11 @@ class Planner:
         if plan.turn is Turn.IDLE:
             loop.skip_step(catching_up=not steps.made)
         whole = loop.division.whole
-        part = sum(map(bool, plan.weights)) if len(plan.weights) == whole else whole
+        part = sum(map(bool, plan.weights)) if whole and len(plan.weights) == whole else whole
         if whole:
             loop.division.next_step(part)
+        if self.trains_alone:  # it has no extra samples
+            return
         # Extra samples must not leave the run behind the script, which cannot make further steps. A script that
         # divides its steps takes larger parts instead.
         least = plan.position + steps.samples_at(1)

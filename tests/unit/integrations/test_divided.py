@@ -198,7 +198,8 @@ class Module(LightningModule):
     def on_before_optimizer_step(self, optimizer: Any) -> None:
         if not ITERATIONS.is_dry:
             self.rows.note()
-            self.parts.append(self.trainer.callbacks[0].node._loop.division.part or WHOLE)
+            callback = next(one for one in self.trainer.callbacks if isinstance(one, lightning.AdpsgdCallback))
+            self.parts.append(callback.node._loop.division.part or WHOLE)
 
     def configure_optimizers(self) -> Any:
         return torch.optim.SGD(self.parameters(), lr=0.1)
