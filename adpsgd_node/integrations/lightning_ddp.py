@@ -28,7 +28,7 @@ def open_wrapper(redirection: Any) -> None:
             return training_step(*given, **named)
 
         def intercepted(*inner: Any, **inner_named: Any) -> Any:
-            del vars(module)["adpsgd_step"]
+            del vars(module)["intercepted_step"]
             ITERATIONS.is_passing = was_passing
             try:
                 return training_step(*inner, **inner_named)
@@ -36,8 +36,8 @@ def open_wrapper(redirection: Any) -> None:
                 ITERATIONS.is_passing = True
 
         was_passing = ITERATIONS.is_passing
-        Patch.PACED_FIT.put(module, "adpsgd_step", intercepted)
+        Patch.PACED_FIT.put(module, "intercepted_step", intercepted)
         with ITERATIONS.passing():
-            return redirect(self, wrapper, module, "adpsgd_step", *given, **named)
+            return redirect(self, wrapper, module, "intercepted_step", *given, **named)
 
     override(redirection, Patch.PACED_FIT, __call__=call)

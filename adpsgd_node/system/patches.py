@@ -121,7 +121,7 @@ class Patch(enum.Enum):
     PACED_FIT = (
         Scope.ALL,
         "`on_advance_start`, `run`, `_should_accumulate`, `_should_check_val_fx` and `_get_monitor_value` of "
-        "Lightning's loops, and `__call__` of its redirection through DDP, with the module's `adpsgd_step`",
+        "Lightning's loops, and `__call__` of its redirection through DDP, with the module's `intercepted_step`",
         "let a Trainer make the steps of other nodes as dry ones",
     )
     REPLAYED_FIT = (

@@ -392,7 +392,9 @@ class PlainDriver(EpochDriver):
         if is_last and loop.steps.detached:
             self.has_left_loop = True
         if self._loops is not None and key == self._loops.outermost:
-            if self._rounds is not None:  # its frame would keep the script's files open, with their last lines unwritten
+            if (
+                self._rounds is not None
+            ):  # its frame would keep the script's files open, with their last lines unwritten
                 self._rounds.loop_ended()
             if ITERATIONS.is_on:
                 ITERATIONS.pause()

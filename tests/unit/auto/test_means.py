@@ -99,7 +99,11 @@ MEANS = {
 
 @pytest.mark.parametrize("form", MEANS)
 def test_a_mean_over_a_shared_pass_is_that_of_one_machine(counted: CountedScript, said, form: str) -> None:
-    assert run(counted, MEANS[form]) == pytest.approx([1] * EPOCHS)
+    *means, last = run(counted, MEANS[form])
+    assert means == pytest.approx([1] * (EPOCHS - 1))
+    # The run's last batch must be real if rows are left, and a wrapper fetches it before that is known.
+    with_whole_batch = 1 + (-SAMPLES % BATCH) / SAMPLES if form == "read ahead" else 1
+    assert last in (pytest.approx(1), pytest.approx(with_whole_batch))
     assert counted.steps < 6 * EPOCHS
     assert said() == counted.warnings == []
 
