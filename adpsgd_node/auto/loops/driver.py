@@ -172,7 +172,8 @@ class PlainDriver(EpochDriver):
         # A node that has trained alone has the run's model anyway, so it keeps its last step.
         if self._position.steps + 1 == self._length and loop.stops_alone and not loop.has_trained_alone:
             return run.target <= self.inferred_target
-        return 0 < run.target <= self._position.samples - self.cadence.ahead
+        samples = self._position.samples
+        return 0 < run.target <= samples and run.target <= samples - self.cadence.ahead
 
     def _check_smaller_batch(self) -> None:
         """Warn if the script's steps run out long before the run's end, as they have fewer samples than the run's."""

@@ -421,7 +421,7 @@ class BatchCadence:
         self._accumulation.step_ended(batches, is_usual=self._step_is_usual and not is_last)
         self._has_stepped = True
         if not is_last:
-            self.stepped_samples = self._position.in_pass - self.ahead
+            self.stepped_samples = self._position.in_pass - (self.ahead if self._reads_ahead else 0)
         if not (self._generators.are_known or self._planner.trains_alone):
             self._generators.step_ended()
         self._steps_on_batch += 1

@@ -81,8 +81,9 @@ class PacedBatches(Batches):
             return self._along_with_partner()
         if (drawing := self._drawing) is None:
             return super()._take()
-        this, cadence = self.script_pass(), self._cadence
-        self._correct_length(this)
+        this, cadence = self._pass or self.script_pass(), self._cadence
+        if self._stream is not None:
+            self._correct_length(this)
         if this.has_ended or self._is_complete(this):
             self._end(drawing, this)
         if this is not cadence.current and cadence.reads_on and self._copies.has_batch:
@@ -97,7 +98,7 @@ class PacedBatches(Batches):
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
             can_copy=self._copies.has_batch and not self._keeps_short_batch and trains(),
-            prefers_last_copy=self._lacks_short_batch and self._epoch_is_not_last(),
+            prefers_last_copy=not self._planner.trains_alone and self._lacks_short_batch and self._epoch_is_not_last(),
             most_copies=self._most_copies(),
         )
         try:

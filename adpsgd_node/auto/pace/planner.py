@@ -56,7 +56,10 @@ class Planner:
         """
         loop, position = self._loop, self.position.samples
         turn = self._pacer.turn(position, end=end, can_repeat=can_repeat)
-        whole, self.trains_alone = loop.division.whole, not self._pacer.remembers
+        whole = loop.division.whole
+        self.trains_alone = (
+            loop.rank.count == 1 and not self._pacer.remembers
+        )  # ranks hear of others at different times
         if turn is not Turn.REAL or not whole or not may_divide:
             return Plan(turn, position)
         part = loop.on_all_ranks(lambda: self._part(position))
