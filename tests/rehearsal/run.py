@@ -137,8 +137,17 @@ async def _exchange(initiator: Held, responder: Held) -> None:
             await asyncio.sleep(0.1)  # until the next check
 
     for pause_s in _pauses(initiator, "an exchange"):
-        await initiator.step()
+        await _real_step(initiator)
         if await _within(10 * pause_s, answered()):
+            return
+
+
+async def _real_step(held: Held) -> None:
+    """Step until the node has trained. A script that is behind the run makes dry steps, which start no exchange."""
+    before = (await _status(held)).step
+    for _ in range(MAX_STEPS):
+        await held.step()
+        if (await _status(held)).step > before:
             return
 
 
