@@ -50,15 +50,20 @@ for epoch in range({EPOCHS}):
 
 async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = ()) -> list[NodeProcess]:
     (script := nodes.folder / "train.py").write_text(SCRIPT)
-    (gate := nodes.folder / "go").unlink(missing_ok=True)
+    gates = {name: nodes.folder / f"go-{name}" for name in "ab"}
+    for gate in gates.values():
+        gate.unlink(missing_ok=True)
     options = ("--auto", f"--epochs={EPOCHS}", "--emulate-step-ms=25", "--max-slowdown=100", *options)
-    words, output = [str(script), str(gate)], f"--output={nodes.folder}/"
-    a = nodes.start("a", *options, output + "a", script=words)
+    output = f"--output={nodes.folder}/"
+    a = nodes.start("a", *options, output + "a", script=[str(script), str(gates["a"])])
     seeds = [(await a.up()).self_member.address]
-    b = nodes.start("b", *options, *of_b, output + "b", script=words, seeds=seeds)
+    b = nodes.start("b", *options, *of_b, output + "b", script=[str(script), str(gates["b"])], seeds=seeds)
     for node in (a, b):
         await node.until(lambda node=node: "] ready" in node.text(), "its script", LOAD_LIMIT_S)
-    gate.touch()
+    gates["a"].touch()
+    # Two scripts that join at the same moment both begin the run, and neither copies the other's model.
+    await a.until(lambda: "training starts" in a.text(), "its start of the run", LOAD_LIMIT_S)
+    gates["b"].touch()
     return [a, b]
 
 

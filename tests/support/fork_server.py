@@ -183,6 +183,7 @@ def run(command: Sequence[str]) -> NoReturn:
         code = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
+    threading.excepthook = lambda _: None  # Python would have stopped the daemon threads, which miss their variables
     sys.modules["__main__"].__dict__.clear()  # closes the script's files, and ends its loaders
     gc.collect()
     if not isinstance(code, int | None):
