@@ -36,8 +36,9 @@ def spread_of(nodes: int) -> int:
 def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = True) -> Turn:
     """Return what a node does in its next step.
 
-    Each place between the script's position and the run's progress is equally likely to be the next real step. In a
-    fixed rhythm, work that a script does in every second step could fall on dry steps only.
+    The next real step is a random point between the script's position and the run's progress, rounded to a step. So
+    the two ends of the spread have half a chance each. In a fixed rhythm, work that a script does in every second
+    step could fall on dry steps only.
 
     behind: the steps by which the script is behind the run.
     draw: a random number from 0 to 1. With 1, a step is real only if the script is level with the run.
@@ -50,7 +51,10 @@ def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = Tr
         return Turn.DRY if can_repeat else Turn.IDLE
     if not can_repeat:
         return Turn.IDLE if steps > FAR_SPREADS * spread_of(nodes) else Turn.REAL
-    return Turn.REAL if steps <= spread_of(nodes) and draw * (steps + 1) < 1 else Turn.DRY
+    if steps > (spread := spread_of(nodes)):
+        return Turn.DRY
+    chance = 0.5 / spread if steps == spread else 1 / (steps + 0.5)
+    return Turn.REAL if draw < chance else Turn.DRY
 
 
 def choose_part(wanted: float, whole: int, lead: float, steps_left: float) -> float:

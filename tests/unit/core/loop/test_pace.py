@@ -13,10 +13,13 @@ def test_a_script_that_is_level_trains_and_one_that_is_far_behind_does_not():
     assert [choose_turn(behind, 4, 0.0, can_repeat=False) for behind in (6, 21)] == [Turn.REAL, Turn.IDLE]
 
 
-@pytest.mark.parametrize("behind", [1, 3, 5])
-def test_each_step_up_to_the_runs_progress_is_as_likely_to_be_the_real_one(behind):
-    turns = [choose_turn(behind, 4, (draw + 0.5) / 120) for draw in range(120)]
-    assert turns.count(Turn.REAL) == 120 / (behind + 1)
+def test_the_real_step_is_a_random_point_of_the_spread_rounded_to_a_step():
+    chances, left = [], 1.0
+    for behind in range(5, -1, -1):
+        turns = [choose_turn(behind, 4, (draw + 0.5) / 3150) for draw in range(3150)]
+        chances.append(left * turns.count(Turn.REAL) / len(turns))
+        left -= chances[-1]
+    assert chances == pytest.approx([0.1, 0.2, 0.2, 0.2, 0.2, 0.1])
 
 
 def test_the_part_grows_with_a_lead_that_late_news_does_not_explain():
