@@ -426,7 +426,9 @@ class ScriptWatch:
                 early.rest = partner = self._paced(early.loader, early.iterate)
                 partner.go_along(rest, early.handed)
         loop.passes.backward()
-        self._cadence.joined(rest.script_pass(handed), holds_none=holds_none)
+        earlier_lead = self._trainings.earlier_lead(loop.restored.edits) if loop.restored.by_script else 0
+        self._cadence.joined(rest.script_pass(handed), lead=1 if holds_none else earlier_lead)
+        self._cadence.on_lead = self._trainings.note_lead
         self._trainings.joined(loop, self._origins, self._repetition)
         self._drive(zipped[0].reading if zipped else [])
         if loop.passes.current is not None:

@@ -70,6 +70,14 @@ class Trainings:
             return None
         return self._record.epoch_samples if self._record.edits == edits else 0
 
+    def earlier_lead(self, edits: int) -> int:
+        """Return the last value of `note_lead` before the script's restart; 0 without one, or after an edit."""
+        return self._record.lead if self._record.edits == edits else 0
+
+    def note_lead(self, batches: int) -> None:
+        """Record how many batches the script fetches before the first backward pass of a pass."""
+        self._change(lead=batches)
+
     def joined(self, loop: Loop, origins: Sequence[Calls], repetition: Repetition) -> None:
         """Record the training with which the script has joined."""
         self._writes = loop.rank.index == 0
@@ -80,6 +88,7 @@ class Trainings:
             origins=list(map(origin_of, origins)),
             earlier=self._begun(),
             epoch_samples=loop.epoch_samples,
+            lead=self.earlier_lead(loop.restored.edits),
             edits=loop.restored.edits,
         )
 

@@ -476,7 +476,9 @@ class ScriptMemory:
         has_own_data = point.has_resumed and not self._has_replayed(point)
         # A sum over the epoch's batches would get the batches up to the snapshot twice.
         has_own_data &= not (point.epoch == snapshot.epoch and point.in_pass < snapshot.in_pass)
-        if trains and (has_own_data or not snapshot.values or self._is_edited):
+        # A script may also train a few steps behind the run's progress, where its files have their entries already.
+        has_nothing_to_wait_for = not snapshot.values and point.progress < snapshot.progress
+        if trains and (has_own_data or has_nothing_to_wait_for or self._is_edited):
             return True
         if snapshot.step and point.step:
             return point.step >= snapshot.step

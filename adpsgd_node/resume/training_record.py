@@ -22,7 +22,8 @@ from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import read_text
 
 TRAINING_FILE = "training.json"
-FORMAT = 1
+FORMAT = 2
+"""Format 1 lacks `TrainingRecord.lead`."""
 MAX_FILE_BYTES = 1 << 20
 MAX_LATER = 1000
 """Most origins of later trainings that are recorded. All rounds of a loop have the same one."""
@@ -43,8 +44,10 @@ class TrainingRecord:
     """A digest of the outer loops' variables, once the run's training has ended; else empty."""
     epoch_samples: int = 0
     """The samples in a whole epoch of a plain loop; 0 if not known."""
+    lead: int = 0
+    """The batches that a plain loop fetches before the first backward pass of a pass; 0 if not known."""
     edits: int = 0
-    """The `Go.edits` for which `epoch_samples` holds."""
+    """The `Go.edits` for which `epoch_samples` and `lead` hold."""
 
     def why_not_of_run(self, origin: str, present_round: str = "", begun: Collection[str] = ()) -> str:
         """Return why a restarted script's training must not get the run's model; empty if it may.
@@ -105,8 +108,9 @@ def _origins_in(fields: dict[str, Any]) -> list[object]:
 
 
 def _parsed(fields: object) -> TrainingRecord:
-    if not isinstance(fields, dict) or fields.pop("format", None) != FORMAT:
-        raise ValueError(f"it is not of format {FORMAT}")
+    if not isinstance(fields, dict) or fields.pop("format", None) not in range(1, FORMAT + 1):
+        raise ValueError(f"it is not of a format from 1 to {FORMAT}")
+    fields.setdefault("lead", 0)
     kinds = {name: type(value) for name, value in asdict(TrainingRecord()).items()}
     has_fields = {name: type(value) for name, value in fields.items()} == kinds
     if not has_fields or not all(isinstance(origin, str) for origin in _origins_in(fields)):

@@ -799,7 +799,7 @@ class Loop:
 
     def _before_first_batch(self, this: Pass) -> None:
         """Update the script's memory if this pass follows the training pass, whose epoch is then complete."""
-        if (last := self.passes.current) is not None and last.closed:
+        if (last := self.passes.current) is not None and last.closed and not self.driver.pass_is_elsewhere:
             if self.memory.is_watching and not (this.no_op or this.after_end or self._skips_step):
                 self.memory.before_training_pass(this.epoch)
             self.remember(this.epoch)
@@ -901,7 +901,8 @@ class Loop:
         """
         if (saved := self.restored.random) is not None:
             set_random_states(saved)
-        if saved is None or self.rank.index:
+        # A state from within a dry iteration would repeat the draws of the last real one.
+        if saved is None or self.rank.index or (self.has_all_iterations and self.nodes() > 1):
             seed_all(own_seed(self.new_seed(), self.host.header.step))
         if not from_pass and (self._position is None or is_unchanged()):
             seed = seed_of(self.host.seed, self.progress().samples)

@@ -29,6 +29,8 @@ class LoopDriver(abc.ABC):
         """Whether the script's loop ends by a counter of steps whose limit the node has read."""
         self.has_left_loop = False
         """Whether the node has finished, and the script is known to have left its training loop."""
+        self.pass_is_elsewhere = False
+        """Whether the latest pass has begun where none has trained so far, and so may only look at the data."""
         self.start_is_open = False
         """Whether `settle_start` is to be called before each step."""
         self.target_is_open = False

@@ -52,7 +52,8 @@ class Pacer:
             if (behind := self.behind(position)) < 1:  # the usual case of a node that trains alone
                 return Turn.REAL
             # With allreduce, all nodes must choose alike.
-            is_spread = loop.stops_alone and not 0 < end <= run.progress
+            # Before its first real step, a script may be about to repeat what it has logged before a restart.
+            is_spread = loop.stops_alone and loop.steps.made and not 0 < end <= run.progress
             draw = self._dice.random() if is_spread else 1.0
             if behind > LONG_CATCH_UP and can_repeat:
                 loop.release_samples()

@@ -61,6 +61,10 @@ class PlainDriver(EpochDriver):
         self._position = self.planner.position
         self._has_loader = has_loader
         self._reading: Reading = []
+        self._latest_reading: Reading = []
+        """Where the latest pass over the training data has taken its first batch."""
+        self._training_readings: list[Reading] = []
+        """The same for the passes that have trained."""
         self._trainer = os.getpid(), threading.get_ident()
         self._loops: LoopLength | None = None
         """None before the first step of the script's loops, and after they have ended."""
@@ -87,13 +91,12 @@ class PlainDriver(EpochDriver):
     def begin(self, reading: Reading) -> None:
         """Follow the loop from the step in which the script has joined. reading: see `LoopLength`."""
         loop, restored = self.loop, self.loop.restored
-        self._reading = reading
+        self._reading = self._latest_reading = reading
+        self._training_readings = [reading] if reading else []
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
         elif loop.host.script_folder:
-            self._leaving = EpochLeaving(
-                loop, lambda: self._position.steps, self._left_epoch, self._has_had_all_batches
-            )
+            self._leaving = EpochLeaving(loop, self.planner, self._left_epoch, self._has_had_all_batches)
             self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
         SCRIPT.driver, SCRIPT.recorded = self, {}
         has_resumed_here = restored.is_at_save and restored.by_script
@@ -146,6 +149,7 @@ class PlainDriver(EpochDriver):
             return
         loop, position = self.loop, self._position
         position.steps += 1
+        self.planner.step_weight = 1.0
         self.cadence.step_ended()
         if self._rounds is not None:
             self._rounds.step_ended()
@@ -213,6 +217,8 @@ class PlainDriver(EpochDriver):
         """Read the script's running loops, and make their end the run's target."""
         loop, this = self.loop, self.loop.passes.current
         begins_pass, self._last_pass = this is not self._last_pass, this
+        if begins_pass and self.pass_is_elsewhere:
+            self._training_readings.append(self._latest_reading)
         if self.has_left_loop:
             return
         passes = loop.passes.trained - self._pass_read[0]
@@ -411,10 +417,12 @@ class PlainDriver(EpochDriver):
     def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:
         loop = self.loop
         if self._leaving is not None and self._rounds is not None and self.in_trainer():
-            reading = self._reading if at_join else place_of_reading()
+            reading = self._latest_reading = self._reading if at_join else place_of_reading()
+            self.pass_is_elsewhere = bool(self._training_readings) and reading not in self._training_readings
             if not self._rounds.is_over_steps(reading):
-                self._leaving.first_batch(this, at_join=at_join)
-            self._rounds.begin(this, reading, at_join=at_join)
+                self._leaving.first_batch(this, at_join=at_join, is_elsewhere=self.pass_is_elsewhere)
+            if not self.pass_is_elsewhere:
+                self._rounds.begin(this, reading, at_join=at_join)
         has_begun = self._position.steps or self._has_left_epochs
         if this.after_end and this.shape is not None and not (has_begun or loop.is_leaving):
             # In a finished run, no step reports the replay.
@@ -429,10 +437,10 @@ class PlainDriver(EpochDriver):
         this = self.cadence.current if isinstance(self.cadence, BatchCadence) else None
         return this is not None and this.handed == this.length
 
-    def _left_epoch(self, steps: int) -> None:
-        """Note that the script's variables are those of an epoch's end, at which it had made so many steps."""
+    def _left_epoch(self) -> None:
+        """Note that the script's variables and steps are those of an epoch's end."""
         assert isinstance(self.cadence, BatchCadence), "only a loader has epochs"
-        self._position.steps, self._has_left_epochs = steps, True
+        self._has_left_epochs = True
         self.cadence.left_epoch()
 
     def _left_rounds(self) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from adpsgd_node.auto.loops.loop_state import MISSING_STATE, LoopState, digest, why_not_caught
 from adpsgd_node.auto.loops.script_state import LEAVABLE, SCRIPT, RoundLeft
 from adpsgd_node.auto.loops.stack import Stack
+from adpsgd_node.auto.pace.planner import Planner
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.resume.epochs import content
 from adpsgd_node.resume.epochs.record import Epoch, EpochRecord
@@ -32,15 +33,13 @@ _NO_EPOCH_LOOP = "its outermost loop does not have one training pass in each ite
 class EpochLeaving:
     """Leaves the trained epochs of one script. Its `PlainDriver` reports the loop's events."""
 
-    def __init__(
-        self, loop: Loop, position: Callable[[], int], move_to: Callable[[int], None], is_whole: Callable[[], bool]
-    ) -> None:
-        """position: returns the script's steps. move_to: sets them, at the end of an epoch that it has left.
+    def __init__(self, loop: Loop, planner: Planner, moved: Callable[[], None], is_whole: Callable[[], bool]) -> None:
+        """moved: is called once the script is at the end of an epoch that it has left.
 
         is_whole: returns whether the present pass has yielded all its batches.
         """
         self._has_had_all_batches = is_whole
-        self._loop, self._position, self._move_to = loop, position, move_to
+        self._loop, self._planner, self._moved = loop, planner, moved
         self._state = LoopState(loop)
         host = EpochHost(
             folder=Path(loop.host.script_folder),
@@ -62,12 +61,16 @@ class EpochLeaving:
         """Whether the loop is still in the iteration of that epoch."""
         self._to_leave = range(0)
 
-    def first_batch(self, this: Pass, *, at_join: bool = False) -> None:
-        """Note that a pass over the training data begins. Raises `RoundLeft` if its epoch is to be left."""
+    def first_batch(self, this: Pass, *, at_join: bool, is_elsewhere: bool) -> None:
+        """Note that a pass over the training data begins. Raises `RoundLeft` if its epoch is to be left.
+
+        is_elsewhere: whether no pass has trained at that place of the script.
+        """
         loop, last = self._loop, self._epoch
         if this.shape is None or this.shape.endless or loop.steps.detached or not self._epochs.is_recording:
             return
-        if self._is_open and last is not None and last.number == this.epoch:  # the pass before was only a look
+        # The pass before was only a look, or this one probably is. If it trains, `round_began` finds that out.
+        if self._is_open and last is not None and (last.number == this.epoch or is_elsewhere):
             return
         self._end_epoch(_NO_EPOCH_LOOP)
         experiment = digest(loop.restored.edits, this.shape.size, this.shape.length, loop.rank.count)
@@ -171,8 +174,13 @@ class EpochLeaving:
         return [0 if tensor.is_inference() else tensor._version for tensor in tensors], list(sampled)
 
     def _save_loop(self, epoch: Epoch, before: Setup) -> None:
-        epoch.loop = {**self._state.save(before), "position": self._position()}
+        steps, carried = self._planner.position.steps, self._planner.accumulation.backwards
+        epoch.loop = {**self._state.save(before), "position": steps, "carried": carried}
 
     def _load_loop(self, epoch: Epoch, find: Finder) -> None:
         self._state.load(epoch.loop, find)
-        self._move_to(epoch.loop["position"])
+        self._planner.position.steps = epoch.loop["position"]
+        # The gradients of a step that goes on in the next epoch are gone, so its other batches stand for these.
+        whole, carried = self._loop.passes.step_batches, epoch.loop.get("carried", 0)
+        self._planner.step_weight = whole / (whole - carried) if 0 < carried < whole else 1.0
+        self._moved()

@@ -318,6 +318,8 @@ class RoundLeaving:
         progress = loop.run().progress
         # Rank 0 decides, and may have heard of more progress than this rank.
         marks = self._record.take_trained(chain.name, progress if not loop.rank.index else 1 << 62)
+        if marks and "place" in marks[-1].loop and PassPlace(*marks[-1].loop["place"]).batches < 0:
+            marks = []  # a wrapper has read past that place already
         plans = [marks, *(record.take_trained(chain.name, progress) for record in self._of_other_ranks)]
         obstacle = self._record.failures.get(chain.name) or (loop.memory.why_replay() if marks else "")
         common = (

@@ -3,7 +3,9 @@
 Usually a script works on the batch that it has just fetched, and a step begins with the first batch after the step
 before. But Accelerate's loader and a prefetching thread are one batch ahead, which is their *lag*. And some scripts
 fetch a whole step at once, or their next batch in the middle of an iteration. So each batch waits in a queue with its
-weight, until the script *enters* its iteration: at a fetch or a call that follows a backward pass.
+weight, until the script *enters* its iteration: at a fetch or a call that follows a backward pass. An iteration may
+have further backward passes, so a script that *fetches early* enters the first batch of a step only after the step
+before.
 
 A pass may only be an evaluation. So it is *unproven* until its first backward pass, and has only real batches so far.
 """
@@ -18,7 +20,7 @@ from typing import NamedTuple
 from adpsgd_node.auto.pace.drawn_generators import DrawnGenerators
 from adpsgd_node.auto.pace.planner import DRY_STEP, Plan, Planner
 from adpsgd_node.core.loop.pace import Turn
-from adpsgd_node.core.loop.passes import Pass
+from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD, Pass
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
@@ -82,6 +84,8 @@ class BatchCadence:
         self._leaving: tuple[ScriptPass, PassPlace] | None = None
         """The pass in which the script leaves rounds, and the place that it is to have after them."""
         self.step_was_skipped = step_was_skipped
+        self.on_lead: Callable[[int], None] = lambda _: None
+        """Gets the batches before the first backward pass of a pass, for `joined` after a restart."""
         self._loop, self._planner = loop, planner
         self._position, self._accumulation = planner.position, planner.accumulation
         self._generators = DrawnGenerators()
@@ -101,14 +105,20 @@ class BatchCadence:
         self._steps_on_batch = self._most_steps_on_batch = 0
         self._lag = 0
         self._knows_lag = self._reads_ahead = False
+        self._fetches_early = False
+        """Whether the script fetches the first batch of a step while it still works on the step before."""
         self._lead = 0
         """The batches that the present pass has yielded before its first backward pass."""
+        self._may_have_skipped = False
+        """Whether the script has resumed in the present pass, and so may have read past many batches."""
         self._fetches = self._usual_fetches = 0
-        """The batches since the last backward pass, and those between two backward passes of the first steps."""
+        """The batches since the last backward pass, and those that usually come before one."""
+        self._step_fetches = 0
+        """The batches since the last step."""
         self._fetches_singly = False
         """Whether each iteration is known to begin with the fetch of one batch."""
         self._fetches_late = False
-        """Whether a call has come between the last backward pass and the first fetch after it."""
+        """Whether a call has come between the last step and the first fetch after it."""
 
     @property
     def ahead(self) -> int:
@@ -117,9 +127,15 @@ class BatchCadence:
         return len(self._waiting) * this.samples // this.handed if this and this.handed and self._reads_ahead else 0
 
     @property
+    def _held_ahead(self) -> int:
+        """The batches that the script holds at a step, beyond those of that step."""
+        return self._lag + self._fetches_early or int(self._reads_ahead)
+
+    @property
     def reads_on(self) -> bool:
         """Whether the training pass has ended under a script that has yet to train on its last batches."""
-        holds_batches = self._entered is not None or bool(self._waiting)
+        is_within_step = self._fetches_early and not self._has_stepped
+        holds_batches = self._entered is not None or bool(self._waiting) or is_within_step
         has_ended = self.current is not None and self.current.has_ended
         return has_ended and holds_batches and (self._reads_ahead or self._usual_fetches > 1)
 
@@ -153,15 +169,15 @@ class BatchCadence:
         fits = this.length is None or this.length >= self._step_batches
         return self._planner.plan(can_repeat=False, may_divide=fits and self._knows_lag, first=self._lead)
 
-    def joined(self, this: ScriptPass, *, holds_none: bool) -> None:
+    def joined(self, this: ScriptPass, *, lead: int) -> None:
         """Go on with the pass in whose first backward pass the script has joined.
 
-        holds_none: whether the script is known to work on the batch that it has fetched last.
+        lead: the batches that the script usually fetches before the first backward pass of a pass; 0 if not known.
         """
         this.first_plan = Plan(Turn.REAL, self._position.samples)
         self._adopt(this)
-        if holds_none or self._loop.restored.by_script:  # a script that resumes may have read past many batches
-            self._lead = min(self._lead, 1 if holds_none else 2)
+        self._lead = min(self._lead, lead or self._lead)
+        self._may_have_skipped = self._loop.restored.by_script and not lead
         self._accumulation.backwards = 1
         ITERATIONS.awaits_call = True  # as after each later backward pass; or else the next fetch would seem late
 
@@ -173,7 +189,7 @@ class BatchCadence:
         self.current, self._unproven, self._entered, self.stepped_samples = this, None, None, this.left_out
         self._position.in_pass = this.left_out + this.samples
         first = self._pass_began = self.handed
-        self.handed, self._lead = first + this.handed, this.handed
+        self.handed, self._lead, self._may_have_skipped = first + this.handed, this.handed, False
         plan = self._plan = this.first_plan
         weights = (0.0 if at in this.copies else plan.weight(at) for at in range(1, this.handed))
         self._waiting = deque(_Batch(first + at, plan, weight) for at, weight in enumerate(weights, 1))
@@ -183,7 +199,7 @@ class BatchCadence:
         self._step_is_usual = self._has_stepped = False
         self._fetches = self._steps_on_batch = 0
         if self._knows_lag:
-            this.inner.held_ahead = self._lag or int(self._reads_ahead)
+            this.inner.held_ahead = self._held_ahead
 
     def go_on_with(self, this: ScriptPass) -> None:
         """Make a new pass the training pass at once, if the script `reads_on`, as it does from an endless generator."""
@@ -191,7 +207,7 @@ class BatchCadence:
         self.current = this
         self._position.begin_pass()
         self._position.in_pass = this.left_out
-        this.inner.held_ahead = self._lag or int(self._reads_ahead)
+        this.inner.held_ahead = self._held_ahead
 
     def left_epoch(self) -> None:
         """Note that a restarted script has left a trained epoch at its first batch."""
@@ -261,10 +277,11 @@ class BatchCadence:
         most_copies: the copies that the pass has room for. A step that might need more is real and whole.
         """
         number = self.handed
-        if not self._fetches:
+        if not self._step_fetches:
             self._fetches_late = not ITERATIONS.awaits_call
         self._fetches += 1
-        if self._entered is None or ITERATIONS.awaits_call:
+        self._step_fetches += 1
+        if (self._entered is None or ITERATIONS.awaits_call) and not self._is_early(number - self._lag):
             ITERATIONS.pause()  # the loader's random numbers are no part of an iteration
         if self._entered is None and self._has_stepped:
             self._note_step_start(max(number - self._lag, self._pass_began))
@@ -283,6 +300,11 @@ class BatchCadence:
             weight = 1.0
         self._waiting.append(_Batch(number, self._plan, weight))
         return not weight
+
+    def _is_early(self, number: int) -> bool:
+        """Return whether a batch seems to be for the next step, while the script may still work on an earlier one."""
+        is_of_next_step = number - self._step_began >= self._step_batches
+        return self._fetches_early and is_of_next_step and not self._has_stepped
 
     def _ends_long_pass(self) -> bool:
         """Return whether the next step is the last of its pass, and that pass has enough others to train."""
@@ -324,7 +346,10 @@ class BatchCadence:
             self._waiting[-1] = _Batch(batch.number, self._plan, 0.0)
         self.handed, self.gave_copy = self.handed + 1, is_copy
         self._position.in_pass = this.left_out + this.samples
-        if self._entered is None or self._has_skipped_batch():
+        if self._is_early(self.handed - 1 - self._lag):
+            self._enter(keeping=self._lag + 1)  # only a step with more batches than expected has one to enter
+            self._entered = None
+        elif self._entered is None or self._has_skipped_batch():
             self._enter(keeping=self._lag)
         elif ITERATIONS.awaits_call:
             self._planner.begin_iteration(self._entered.plan, self._entered.weight)
@@ -340,6 +365,8 @@ class BatchCadence:
     def pass_ended(self) -> None:
         """Note that the script has asked for a batch beyond the last. A wrapper then yields those that it holds."""
         self._step_is_usual = False
+        if self._fetches_early and not self._has_stepped:  # the script may still work on its present batch
+            return
         if (self._entered is None or self._fetches_singly) and self._lag and self._waiting:
             self._enter(keeping=len(self._waiting) - 1)
         elif self._entered is None:
@@ -380,7 +407,7 @@ class BatchCadence:
         """Enter the next batch if the script has fetched it before its last backward pass."""
         if self._entered is None and self._unproven_is_stale() and self.current is not None:
             held = 0 if self.current.has_ended else self._lag
-            if len(self._waiting) > held:
+            if len(self._waiting) > held and not self._is_early(self._waiting[0].number):
                 self._enter(keeping=len(self._waiting) - 1)
 
     def _unproven_is_stale(self) -> bool:
@@ -395,31 +422,44 @@ class BatchCadence:
     def after_backward(self, calls: tuple[Site, ...]) -> None:
         if self._unproven is not None and self._unproven.inner is self._loop.passes.current:
             self._adopt(self._unproven)
-        elif self._fetches and not self._knows_lag:
+        elif not (self._knows_lag or self._accumulation.backwards):
             self._measure_lag()
         self._accumulation.after_backward(calls)
         self._entered, self._unproven, self._fetches = None, None, 0
 
     def _measure_lag(self) -> None:
-        """Compare the batches before the first backward pass of a pass with those before the next one."""
-        assert self.current is not None, "it has had a backward pass"
-        if self.current.has_ended:
+        """Find the batches that the script holds between two steps, at the first backward pass of a later step.
+
+        The first step of a pass has had to fetch these batches, too. So they are what that step has fetched more.
+        """
+        this, fetches = self.current, self._step_fetches
+        assert this is not None, "it has had a backward pass"
+        held = max(0, self._lead - fetches)
+        has_fetched_again = self.handed > self._pass_began + self._lead
+        # A wrong lag would train copies. So after skipped batches, no step is dry until the next pass shows the lag.
+        if this.has_ended or not has_fetched_again or (self._may_have_skipped and held > USUAL_READ_AHEAD):
             return
-        is_late = self._fetches_late and self._lead > self._fetches
-        self._lag = max(0, self._lead - self._fetches - is_late)
-        self._usual_fetches, self._knows_lag = self._fetches, True
-        self._reads_ahead = bool(self._lag or is_late)
-        self._fetches_singly = self._fetches == 1 and not self._fetches_late
-        first_waiting = self.handed - self._fetches - self._lag - is_late + 1
-        self._waiting = deque(_Batch(number, self._plan, 1.0) for number in range(first_waiting, self.handed))
-        self.current.inner.held_ahead = self._lag + is_late
+        self.on_lead(self._lead)
+        self._knows_lag, self._reads_ahead = True, held > 0
+        self._fetches_early = held > 0 and (self._fetches_late or not fetches)
+        self._lag = held - self._fetches_early
+        self._usual_fetches = max(1, fetches)
+        self._fetches_singly = fetches == 1 and not self._fetches_late
+        this.inner.held_ahead = held
+        if self._has_stepped:  # no fetch has begun this step
+            self._has_stepped = False
+            self._plan = self._planner.plan(can_repeat=False, may_divide=False)
+            self._planner.begin_step(self._plan)
+        self._step_began, self._step_is_usual = self.handed - fetches - held, True
+        self._waiting = deque(_Batch(number, self._plan, 1.0) for number in range(self._step_began + 1, self.handed))
 
     def step_ended(self) -> None:
         this = self.current
         is_last = this is None or this.has_ended or this.handed == this.length
         batches = self.handed - self._step_began - (len(self._waiting) if self._reads_ahead else 0)
-        self._accumulation.step_ended(batches, is_usual=self._step_is_usual and not is_last)
-        self._has_stepped = True
+        knows_iterations = self._step_batches > 0 or not self._fetches_early
+        self._accumulation.step_ended(batches, is_usual=self._step_is_usual and knows_iterations and not is_last)
+        self._has_stepped, self._step_fetches = True, 0
         if not is_last:
             self.stepped_samples = self._position.in_pass - (self.ahead if self._reads_ahead else 0)
         if not (self._generators.are_known or self._planner.trains_alone):
@@ -432,7 +472,9 @@ class BatchCadence:
         """End the iteration, unless the script makes several steps on each batch. Its next batch begins the next."""
         if self._entered is None and self._steps_on_batch >= self._most_steps_on_batch:
             ITERATIONS.pause()
-        elif self._entered is not None:  # the script has fetched its next batch between its backward pass and its step
+        elif not self._knows_lag:  # the script may have fetched between its backward pass and its step
+            self._entered = None
+        elif self._entered is not None:  # the step's last batch has had no backward pass
             self._note_step_start(self._entered.number)
             self._reads_ahead, self._has_stepped, self._steps_on_batch = True, False, 0
             self._planner.begin_step(self._entered.plan)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies, with_rows
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loader import NO_BATCH, AssignedLoader, Batches, index_sampler
+from adpsgd_node.trainer.randomness import seeded
 
 
 class PacedBatches(Batches):
@@ -152,7 +154,9 @@ class PacedBatches(Batches):
             return NO_BATCH
         if not self._assigned.loop.goes_on(drawing):
             return NO_BATCH
-        with ITERATIONS.passing():
+        # Within an iteration, the data set's transforms would otherwise get the draws that dry iterations repeat.
+        own_draws = seeded(self._assigned.loop.new_seed()) if ITERATIONS.repeats_draws else contextlib.nullcontext()
+        with ITERATIONS.passing(), own_draws:
             batch = self._load(drawing)
         self._stream_has_ended = batch is NO_BATCH and inner.shape is None
         return batch

@@ -42,6 +42,8 @@ class Planner:
         self.accumulation = Accumulation(loop)
         self.trains_alone = False
         """Whether the latest plan is a whole, real step of a run's only node. No dry step is then to be expected."""
+        self.step_weight = 1.0
+        """A further factor for the iterations of the present step, if that step lacks some of its batches."""
         self._loop = loop
         self._pacer = pacer
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
@@ -100,5 +102,5 @@ class Planner:
         steps.least = int(least)
 
     def begin_iteration(self, plan: Plan, weight: float) -> None:
-        ITERATIONS.begin(weight, remembers=self._pacer.remembers or bool(plan.weights))
+        ITERATIONS.begin(weight * self.step_weight, remembers=self._pacer.remembers or bool(plan.weights))
         self.accumulation.iteration_began()

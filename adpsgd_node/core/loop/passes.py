@@ -546,7 +546,9 @@ class Passes:
 
     def is_within_step(self, this: Pass, number: int) -> bool:
         """Return whether the batch `number` of a pass belongs to the same step as the batch before it."""
-        return bool((number - this.counted) % self.part if self.part else number % (self.step_batches or 1))
+        # With dry iterations, a pass need not begin with a step, and its steps differ in their real batches.
+        first = this.counted if self.part or not self.ends_passes else 0
+        return bool((number - first) % (self.part or self.step_batches or 1))
 
     def ends(self, this: Pass, run: Run) -> bool:
         """Return whether a pass ends before its next batch.

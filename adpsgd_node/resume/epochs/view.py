@@ -14,6 +14,7 @@ import gc
 import io
 import itertools
 import numbers
+import operator
 import os
 import queue
 import re
@@ -365,11 +366,35 @@ def _generator(generator: Any) -> View:
         return View({}, Access.NONE)
     if str(frame.f_globals.get("__name__")).startswith("adpsgd_node."):  # the node's `itertools.cycle`
         return View({})
-    held = [*gc.get_referents(generator), *gc.get_referents(frame)]  # these include the iterators of its loops
-    iterators = [one for one in held if hasattr(type(one), "__next__")]
-    if generator.gi_code.co_filename not in SOURCES or not iterators or not all(map(is_pass, iterators)):
+    iterators = _iterators_of(generator)
+    others = [one for one in iterators.values() if _place_of(one) is None]
+    if generator.gi_code.co_filename not in SOURCES or not others or not all(map(is_pass, others)):
         return View({}, Access.NONE)
-    return View({name: value for name, value in local_variables(frame).items() if is_value(type(value))})
+    numbers = {name: value for name, value in local_variables(frame).items() if is_value(type(value))}
+    return View(numbers | {name: place for name, one in iterators.items() if (place := _place_of(one)) is not None})
+
+
+def _iterators_of(generator: Any) -> dict[str, Any]:
+    """Return the iterators that a generator holds, also those of its running loops, by a name for each."""
+    held = [*gc.get_referents(generator), *gc.get_referents(generator.gi_frame)]
+    iterators = (one for one in held if hasattr(type(one), "__next__"))
+    return {f"iterator {number}": one for number, one in enumerate(iterators)}
+
+
+def _place_of(iterator: Any) -> int | None:
+    """Return a number that rises with each item of an iterator that only counts; None for any other iterator."""
+    if type(iterator) is type(iter(range(0))):
+        return -operator.length_hint(iterator)
+    shown = re.fullmatch(r"count\((-?\d+)\)", repr(iterator)) if type(iterator) is itertools.count else None
+    return None if shown is None else int(shown[1])
+
+
+def _set_in_generator(generator: Any, key: str, value: Any) -> None:
+    if (iterator := _iterators_of(generator).get(key)) is None:
+        set_local(generator.gi_frame, key, value)
+        return
+    for _ in range(value - (_place_of(iterator) or 0)):
+        next(iterator)
 
 
 def _cell(cell: types.CellType) -> View:
@@ -391,7 +416,7 @@ def set_field(thing: Any, key: Any, value: Any) -> None:
     if type(thing) is types.FrameType:
         set_local(thing, key, value)
     elif type(thing) is types.GeneratorType and thing.gi_frame is not None:
-        set_local(thing.gi_frame, key, value)
+        _set_in_generator(thing, key, value)
     elif type(thing) is types.CellType:
         thing.cell_contents = value
     elif isinstance(thing, type):

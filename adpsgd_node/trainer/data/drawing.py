@@ -57,6 +57,7 @@ class Drawing:
         self._number = passes.trained
         self._padding: Positions | None = None
         """The positions left for padding and no-op batches; None until the pass needs such a batch."""
+        self._had_short_batch = False
         self._promised = -1
         """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
         answer for one batch must not change."""
@@ -185,7 +186,7 @@ class Drawing:
         while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
             if order.skips and (self._skip(order, assigned) or self._skip_broken_group(order, assigned)):
                 continue
-            batch = Batch(Kind.ASSIGNED, order.cut(assigned))
+            batch = Batch(Kind.ASSIGNED, self._cut(order, assigned))
             if order.skips and this.trains:
                 self._skip(order, assigned)
             return batch
@@ -201,6 +202,16 @@ class Drawing:
         # No sample is left. Complete a step of several batches that has begun, or an evaluation; else end the pass.
         goes_on = self._passes.is_within_step(this, number) or self._passes.only_reads(this, number)
         return self._pad(order, max(Kind.PADDING, last.kind)) if goes_on else None
+
+    def _cut(self, order: Order, assigned: AssignedSamples) -> tuple[range, ...]:
+        """Return the positions of the next batch. A node may be assigned the short batches of several epochs.
+
+        A pass that has all its iterations gets only one of these as it is, as a script may divide by its rows.
+        """
+        is_shared = not self._passes.ends_passes and (self._source.place() or ALONE).count > 1
+        spans = order.cut_whole(assigned) if is_shared and self._had_short_batch else order.cut(assigned)
+        self._had_short_batch |= order.samples_in(spans) < order.batch and not order.endless
+        return spans
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.

@@ -168,6 +168,11 @@ class Iterations:
         if self.calls.has_large_output and (self.is_dry or remembers):
             self._watch_losses(is_on=True)
 
+    @property
+    def repeats_draws(self) -> bool:
+        """Whether the random numbers of the present iteration repeat earlier ones, or may be repeated."""
+        return self.is_dry or self._remembers
+
     def expect_backward(self, weight: float) -> None:
         """Give the present real iteration a weight, and make its step real, whatever the step has had so far.
 

@@ -90,6 +90,8 @@ class Cluster:
         """Let the event happen once `b` is at its limit, and start again what it has ended."""
         event = self._plan.event
         await self._until(lambda: self._is_held("b"), "the point of the event")
+        # Until then, no other node has the model, and a kill costs the training after the last checkpoint.
+        await self._until(lambda: self._count("a", "iteration") > self._plan.ranks, "the joining of a")
         names = {"script killed": "", "all stopped": "ab"}.get(event, "b")
         starts = read_notes(self._folder, "b", "start")
         for name in names:

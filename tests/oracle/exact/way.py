@@ -83,12 +83,12 @@ def _is_same(trial: Trial, seen: dict[str, Any], expected: dict[str, Any]) -> bo
 def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
     """Return the first place that a restart may repeat: the start of the epoch, or of the step, that was interrupted.
 
-    A node records an epoch when the next one begins, but not if the epoch has a second pass with gradients. Nor does it
-    record the steps of a loop that fetches a step's batches in the step before.
+    A node records an epoch when the next one begins. It does not record the steps of a loop that fetches a step's
+    batches in the step before.
     """
     plan = trial.plan
     fetches_ahead = plan.supply in ("reads ahead", "thread") or (plan.loop, plan.supply) == ("while", "loader")
-    if plan.looks in ("with gradients", "first batch") or (plan.loop in COUNTED and fetches_ahead):
+    if plan.loop in COUNTED and fetches_ahead:
         return 0
     each = plan.accumulation if plan.loop in COUNTED else plan.length
     beginnings = (

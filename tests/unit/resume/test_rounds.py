@@ -55,6 +55,12 @@ LOOPS = {
     "next of a generator": loop(
         "batches = forever(loader)\nwhile step < 60:", "next(batches)", seen="batches.gi_frame.f_locals['lap']"
     ),
+    "next of a generator that counts": loop(
+        "def counting():\n    for lap in itertools.count():\n        yield from loader\n"
+        "batches = counting()\nwhile step < 60:",
+        "next(batches)",
+        seen="batches.gi_frame.f_locals['lap']",
+    ),
     "next of a new pass": loop("batches = iter(loader)\nfor at in range(60):", REFETCH),
     "zip with a generator": loop("for at, batch in zip(range(60), forever(loader)):", seen="at"),
     "epochs": loop("for epoch in range(6):\n    for at, batch in enumerate(loader):", seen="(epoch, at)"),

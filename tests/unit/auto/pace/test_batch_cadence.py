@@ -71,6 +71,41 @@ def test_a_script_may_read_ahead_into_its_next_pass(counted: CountedScript, sour
     assert_only_copies_are_dry(counted)
 
 
+EARLY_FETCHES = {
+    "before both backward passes": "following = next(batches); critic(batch); backward(loss, batch)",
+    "between them": "critic(batch); following = next(batches); backward(loss, batch)",
+    "between them, after a call": "critic(batch); forward(batch); following = next(batches); backward(loss, batch)",
+    "between them, before a call": "critic(batch); following = next(batches); backward(forward(batch), batch)",
+    "after them": "critic(batch); backward(loss, batch); following = next(batches)",
+    "after the only one": "backward(loss, batch); following = next(batches)",
+    "with a rare second one": "following = next(batches); backward(loss, batch); step % 7 == 6 and critic(batch)",
+}
+
+
+@pytest.mark.parametrize("micro_batches", [1, 3])
+@pytest.mark.parametrize("wrapper", ["iter", "reading_ahead"])
+@pytest.mark.parametrize("lines", EARLY_FETCHES.values(), ids=EARLY_FETCHES)
+def test_a_script_may_fetch_anywhere_in_the_iteration_before(counted, lines: str, wrapper: str, micro_batches) -> None:
+    source = f"""
+critics = []
+def critic(batch):
+    forward(batch).backward()
+    critics.append((len(noted), ITERATIONS.backward_weight))
+
+batches, noted = {wrapper}(cycle()), note.__self__.noted
+following = next(batches)
+for step in range(60):
+    for _ in range({micro_batches}):
+        loss = forward(batch := following)
+        {lines}
+    update()
+"""
+    critics = counted.run(HEAD + source, samples=17, others=1)["critics"]
+    assert_only_copies_are_dry(counted)
+    is_second = "step % 7" in lines
+    assert [weight for _, weight in critics] == [counted.noted[at - is_second][1] for at, _ in critics]
+
+
 def test_a_script_may_skip_batches_of_a_wrapper(counted: CountedScript) -> None:
     source = """
 for epoch in range(6):
