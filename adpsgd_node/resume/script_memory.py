@@ -416,7 +416,7 @@ class ScriptMemory:
         else:
             files.put_models_back(recent)
         files.allows_removal = self._phase is not Phase.REPEATING and 0 <= self._last.epoch < point.epoch
-        files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips)
+        files.set_stage(repeats=self._repeats_own_epochs(files), skips=skips or self._has_entries_already(point))
         self._report_problems()
 
     def _note_run(self, files: KeptFiles) -> None:
@@ -476,8 +476,7 @@ class ScriptMemory:
         has_own_data = point.has_resumed and not self._has_replayed(point)
         # A sum over the epoch's batches would get the batches up to the snapshot twice.
         has_own_data &= not (point.epoch == snapshot.epoch and point.in_pass < snapshot.in_pass)
-        # A script may also train a few steps behind the run's progress, where its files have their entries already.
-        has_nothing_to_wait_for = not snapshot.values and point.progress < snapshot.progress
+        has_nothing_to_wait_for = not (snapshot.values or self._has_entries_already(point))
         if trains and (has_own_data or has_nothing_to_wait_for or self._is_edited):
             return True
         if snapshot.step and point.step:
@@ -485,6 +484,12 @@ class ScriptMemory:
         if snapshot.step or point.epoch < 0 or snapshot.epoch < 0:
             return trains and (not snapshot.step or point.progress >= snapshot.progress)
         return (point.epoch, point.in_pass) >= (snapshot.epoch, snapshot.in_pass)
+
+    def _has_entries_already(self, point: Point) -> bool:
+        """Return whether the run still has all that the script repeats. Some of these steps may be real ones."""
+        is_placed = self._stored.epoch >= 0 or self._stored.step > 0
+        is_repeating = self._phase is Phase.REPEATING and is_placed and not self._is_edited
+        return is_repeating and point.progress >= self._stored.progress
 
     def _has_replayed(self, point: Point) -> bool:
         """Return whether the script has begun at an earlier epoch, and so has changed its data since."""
@@ -545,6 +550,8 @@ class ScriptMemory:
         is_at_start = not (self._stored.step or self._stored.in_pass) and self._stored.epoch == epoch
         if can_restore and self._phase is Phase.REPEATING and is_at_start:
             self._restore(files, self._host.point()._replace(epoch=epoch))
+        elif self._has_entries_already(self._host.point()):
+            files.set_stage(repeats=True, skips=True)
 
     def forbids_exit(self, file: str, line: int) -> bool:
         """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""

@@ -44,6 +44,7 @@ from adpsgd_node.resume.script_memory import Destination
 from adpsgd_node.source.syntax import SOURCES, called_name, is_at_header
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.randomness import own_seed, seed_all
 from adpsgd_node.trainer.reporting.warning import inform
 
 FREE_S, SHARE = 0.5, 0.005
@@ -370,6 +371,8 @@ class RoundLeaving:
         self._planner.accumulation.backwards = 0
         ITERATIONS.pause()
         ITERATIONS.step_ended()
+        if self._batches is None and self._loop.nodes() > 1:  # or else all nodes would draw the same next batch
+            seed_all(own_seed(self._loop.new_seed()))
         for scaler in self._state.scalers():  # or else it refuses to unscale the next step's gradients
             scaler._per_optimizer_states.clear()
 

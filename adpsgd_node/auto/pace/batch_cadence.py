@@ -424,6 +424,8 @@ class BatchCadence:
             self._adopt(self._unproven)
         elif not (self._knows_lag or self._accumulation.backwards):
             self._measure_lag()
+        if self._fetches_early and self.current is not None:
+            self.current.inner.waiting = sum(bool(batch.weight) for batch in self._waiting)
         self._accumulation.after_backward(calls)
         self._entered, self._unproven, self._fetches = None, None, 0
 

@@ -145,6 +145,8 @@ class Pass:
     """Number of backward passes that the optimizer steps of this pass have used; 0 before its first step."""
     held_ahead: int | None = None
     """Batches that a wrapper of the loader has taken beyond those of the current step; None before the first step."""
+    waiting: int = 0
+    """Batches that the loop is known to have taken for later steps, as of its last backward pass."""
     trains: bool = False
     """Whether the pass has had a backward pass."""
     closed: bool = False
@@ -516,7 +518,7 @@ class Passes:
         end = this.counted + (backwards or 1)
         if this.held_ahead is not None and end < this.taken - this.held_ahead:  # batches without a backward pass
             end = this.taken - this.held_ahead
-        batches = this.batches[this.counted : end if end < this.taken else this.taken]
+        batches = this.batches[this.counted : max(0, min(end, this.taken - this.waiting))]
         if this.shape is None and (skipped := self._skipped(len(batches), backwards)):
             # A stream has no epoch to complete, so as on one machine, only steps bring the run's end nearer.
             batches[:skipped] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches[:skipped]]

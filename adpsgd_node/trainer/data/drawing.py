@@ -57,7 +57,9 @@ class Drawing:
         self._number = passes.trained
         self._padding: Positions | None = None
         """The positions left for padding and no-op batches; None until the pass needs such a batch."""
-        self._had_short_batch = False
+        self._has_short_batch = False
+        self._filled: set[int] = set()
+        """The numbers of the further short batches, which are filled up."""
         self._promised = -1
         """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
         answer for one batch must not change."""
@@ -94,7 +96,7 @@ class Drawing:
         """Yield the data set's indices for each batch from number `first` on, until `draw` has no batch."""
         while (batch := self.draw(first)) is not None:
             number, indices = self._prepared
-            yield indices if number == first and order is self._order else order.indices(batch.spans)
+            yield indices if number == first and order is self._order else self._indices(order, first, batch)
             first += 1
 
     def prepare_next(self) -> bool:
@@ -107,7 +109,7 @@ class Drawing:
         is_undecided = not self.this.trains and number <= self._passes.read_ahead
         if is_undecided or (batch := self.draw(number)) is None:
             return False
-        self._prepared = number, self._order.indices(batch.spans)
+        self._prepared = number, self._indices(self._order, number, batch)
         return True
 
     def draw(self, number: int) -> Batch | None:
@@ -120,7 +122,21 @@ class Drawing:
             if (batch := self._next(self._order, number)) is None:
                 return None
             self._passes.draw(self.this, batch)
+            if not self._passes.ends_passes and self._order.samples_in(batch.spans) < self._order.batch:
+                self._note_short_batch(number, batch)
         return self.this.batches[number]
+
+    def _note_short_batch(self, number: int, batch: Batch) -> None:
+        """Keep a pass with all its iterations at one short batch, as a script may divide by the rows of its data set.
+
+        A node may be assigned the short batches of several epochs in one pass.
+        """
+        if self._has_short_batch and batch.spans and (self._source.place() or ALONE).count > 1:
+            self._filled.add(number)
+        self._has_short_batch = True
+
+    def _indices(self, order: Order, number: int, batch: Batch) -> Any:
+        return order.indices(order.filled(batch.spans) if number in self._filled else batch.spans)
 
     def adopt(self, count: int, *, stand_in: bool = False) -> None:
         """Note that the loop took the first `count` batches of the first epoch before the script joined.
@@ -186,7 +202,7 @@ class Drawing:
         while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
             if order.skips and (self._skip(order, assigned) or self._skip_broken_group(order, assigned)):
                 continue
-            batch = Batch(Kind.ASSIGNED, self._cut(order, assigned))
+            batch = Batch(Kind.ASSIGNED, order.cut(assigned))
             if order.skips and this.trains:
                 self._skip(order, assigned)
             return batch
@@ -202,16 +218,6 @@ class Drawing:
         # No sample is left. Complete a step of several batches that has begun, or an evaluation; else end the pass.
         goes_on = self._passes.is_within_step(this, number) or self._passes.only_reads(this, number)
         return self._pad(order, max(Kind.PADDING, last.kind)) if goes_on else None
-
-    def _cut(self, order: Order, assigned: AssignedSamples) -> tuple[range, ...]:
-        """Return the positions of the next batch. A node may be assigned the short batches of several epochs.
-
-        A pass that has all its iterations gets only one of these as it is, as a script may divide by its rows.
-        """
-        is_shared = not self._passes.ends_passes and (self._source.place() or ALONE).count > 1
-        spans = order.cut_whole(assigned) if is_shared and self._had_short_batch else order.cut(assigned)
-        self._had_short_batch |= order.samples_in(spans) < order.batch and not order.endless
-        return spans
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.

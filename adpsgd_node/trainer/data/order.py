@@ -93,9 +93,9 @@ class Order(ABC):
     def indices(self, spans: Spans) -> Any:
         """Return this rank's indices of the data set for a batch, in the form in which the sampler yields them."""
 
-    def cut_whole(self, positions: Positions) -> Spans:
-        """Like `cut`, but fill an epoch's short batch up with the positions that follow, if the order allows that."""
-        return self.cut(positions)
+    def filled(self, spans: Spans) -> Spans:
+        """Return an epoch's short batch with further positions that make it whole, if the order allows that."""
+        return spans
 
     def listed_length(self, sampler: Any, epoch: int) -> int | None:
         """Return the batches that a sampler yields in an epoch, whatever its `len` says; None if it is not listed."""
@@ -170,18 +170,15 @@ class ShuffledOrder(Order):
         self._even = functools.lru_cache(maxsize=2)(self._even_order)
 
     def cut(self, positions: Positions) -> Spans:
-        return self._cut(positions, self._tail if self._tail and self._at_tail(positions) else self.batch)
-
-    def cut_whole(self, positions: Positions) -> Spans:
-        return self._cut(positions, self.batch)
-
-    @staticmethod
-    def _cut(positions: Positions, missing: int) -> Spans:
-        spans = Spans()
+        missing, spans = self._tail if self._tail and self._at_tail(positions) else self.batch, Spans()
         while missing and positions.first() is not None:
             spans += (positions.take(missing),)
             missing -= spans[-1].stop - spans[-1].start
         return spans
+
+    def filled(self, spans: Spans) -> Spans:
+        end, missing = spans[-1].stop, self.batch - super().samples_in(spans)
+        return (*spans, range(end, end + missing)) if missing > 0 else spans
 
     def skip(self, positions: Positions) -> Spans:
         return (positions.take(self._tail),) if self.skips and self._at_tail(positions) else ()

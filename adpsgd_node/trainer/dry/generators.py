@@ -52,7 +52,7 @@ class Generators:
         self._used: list[_Generator] = []
         self._recorded: list[_Generator] = []
         self._rewound: list[_Generator] = []
-        self._recordings = 0
+        self._recordings = self._seed = 0
         self.can_rewind = False
         """Whether the last real iteration was recorded."""
 
@@ -67,6 +67,7 @@ class Generators:
         self._recordings += 1
         probes = self._recordings <= FIRST_PROBES or not self._recordings % PROBE_EVERY
         self._recorded, self.can_rewind = self._all if probes else self._used, True
+        self._seed = torch.default_generator.initial_seed()
         for generator in self._recorded:
             generator.start = generator.read()
 
@@ -79,6 +80,9 @@ class Generators:
 
     def end(self) -> None:
         """End the present iteration, if one has begun."""
+        # A dry iteration that does not set that seed, too, would go back to the numbers from before it.
+        if self._recorded and torch.default_generator.initial_seed() != self._seed:
+            self.can_rewind = False
         for generator in self._recorded:
             generator.end = generator.read()
             if generator not in self._used and not generator.are_equal(generator.start, generator.end):

@@ -115,6 +115,18 @@ def test_a_seed_that_is_set_in_a_dry_iteration_stays(seed, draw) -> None:
     assert values[8] == draw()
 
 
+def test_a_seed_that_is_set_at_the_end_of_a_real_iteration_outlasts_the_dry_ones() -> None:
+    def iteration(script, *batch):
+        number = torch.rand(1).item()
+        usual(script, *batch)
+        if script.number == 4:
+            torch.manual_seed(1234)
+        return number
+
+    run(iteration, network)
+    assert torch.initial_seed() == 1234
+
+
 def test_other_inputs_are_computed_and_change_no_buffer() -> None:
     class Bank(nn.Module):
         def __init__(self) -> None:
