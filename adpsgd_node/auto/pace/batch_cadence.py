@@ -132,10 +132,14 @@ class BatchCadence:
         return self._lag + self._fetches_early or int(self._reads_ahead)
 
     @property
+    def _fetches_within_step(self) -> bool:
+        """Whether the script may still work on its present batch after a fetch."""
+        return self._fetches_early and not self._has_stepped
+
+    @property
     def reads_on(self) -> bool:
         """Whether the training pass has ended under a script that has yet to train on its last batches."""
-        is_within_step = self._fetches_early and not self._has_stepped
-        holds_batches = self._entered is not None or bool(self._waiting) or is_within_step
+        holds_batches = self._entered is not None or bool(self._waiting) or self._fetches_within_step
         has_ended = self.current is not None and self.current.has_ended
         return has_ended and holds_batches and (self._reads_ahead or self._usual_fetches > 1)
 
@@ -281,7 +285,7 @@ class BatchCadence:
             self._fetches_late = not ITERATIONS.awaits_call
         self._fetches += 1
         self._step_fetches += 1
-        if (self._entered is None or ITERATIONS.awaits_call) and not self._is_early(number - self._lag):
+        if (self._entered is None or ITERATIONS.awaits_call) and not self._fetches_within_step:
             ITERATIONS.pause()  # the loader's random numbers are no part of an iteration
         if self._entered is None and self._has_stepped:
             self._note_step_start(max(number - self._lag, self._pass_began))
@@ -303,8 +307,7 @@ class BatchCadence:
 
     def _is_early(self, number: int) -> bool:
         """Return whether a batch seems to be for the next step, while the script may still work on an earlier one."""
-        is_of_next_step = number - self._step_began >= self._step_batches
-        return self._fetches_early and is_of_next_step and not self._has_stepped
+        return self._fetches_within_step and number - self._step_began >= self._step_batches
 
     def _ends_long_pass(self) -> bool:
         """Return whether the next step is the last of its pass, and that pass has enough others to train."""
@@ -365,7 +368,7 @@ class BatchCadence:
     def pass_ended(self) -> None:
         """Note that the script has asked for a batch beyond the last. A wrapper then yields those that it holds."""
         self._step_is_usual = False
-        if self._fetches_early and not self._has_stepped:  # the script may still work on its present batch
+        if self._fetches_within_step:
             return
         if (self._entered is None or self._fetches_singly) and self._lag and self._waiting:
             self._enter(keeping=len(self._waiting) - 1)

@@ -15,9 +15,9 @@ import torch
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from support.assigning_daemon import reading_ahead
 
-def cycle():
+def cycle(wrapper=iter):
     while True:
-        yield from loader
+        yield from wrapper(loader)
 
 def forward(batch):
     return script.model(batch.float()).sum()
@@ -83,7 +83,7 @@ EARLY_FETCHES = {
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3])
-@pytest.mark.parametrize("wrapper", ["iter", "reading_ahead"])
+@pytest.mark.parametrize("wrapper", ["cycle()", "reading_ahead(cycle())", "cycle(reading_ahead)"])
 @pytest.mark.parametrize("lines", EARLY_FETCHES.values(), ids=EARLY_FETCHES)
 def test_a_script_may_fetch_anywhere_in_the_iteration_before(counted, lines: str, wrapper: str, micro_batches) -> None:
     source = f"""
@@ -92,7 +92,7 @@ def critic(batch):
     forward(batch).backward()
     critics.append((len(noted), ITERATIONS.backward_weight))
 
-batches, noted = {wrapper}(cycle()), note.__self__.noted
+batches, noted = {wrapper}, note.__self__.noted
 following = next(batches)
 for step in range(60):
     for _ in range({micro_batches}):
