@@ -114,6 +114,10 @@ class MissedEpochs:
             first = max(first, loop.passes.first_epoch)
         if first >= epoch or loop.has_trained_alone:
             return False
+        # The kept models include the best one only if a score shows which that is.
+        if loop.uses is not None and loop.uses.has_seen_kept and self.script_keeps_best(has_saved=True):
+            self._end = epoch
+            return False
         if self.gaps and (self.gaps[-1].stop == first or len(self.gaps) == MAX_GAPS):
             first = self.gaps.pop().start
         self.gaps.append(range(first, epoch))

@@ -28,6 +28,7 @@ from adpsgd_node.daemon.config.settings import (
     PairingName,
     TopologyName,
 )
+from adpsgd_node.daemon.epoch_agreement.kept_models import KeptModels
 from adpsgd_node.daemon.epoch_agreement.rounds import Rounds, RoundsContext
 from adpsgd_node.daemon.epoch_agreement.script_requests import RequestsContext, ScriptRequests
 from adpsgd_node.daemon.exchange.comparison import Comparison
@@ -69,6 +70,7 @@ from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Method, StreamHandler, StreamMethod, UnaryHandler
+from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.settings.address import parse_seed
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.metrics import Metrics, PacketFault
@@ -370,20 +372,22 @@ class Session:
         self.donor.take_best = self.best_handover.take
 
     def _build_agreement(self, context: SessionContext, callbacks: SessionCallbacks) -> None:
-        """Create the parts that agree with other nodes on each epoch's model."""
-        self._rounds = Rounds(
-            RoundsContext(
-                identity=self.identity,
-                run_id=context.run_id,
-                transport=self.relayed,
-                live=self.membership.swim.live,
-                engine=self.engine,
-                throttle=context.throttle,
-                tasks=context.tasks,
-            )
+        """Create the parts that agree with other nodes on the model of each validation."""
+        of_rounds = RoundsContext(
+            identity=self.identity,
+            run_id=context.run_id,
+            transport=self.relayed,
+            live=self.membership.swim.live,
+            engine=self.engine,
+            throttle=context.throttle,
+            tasks=context.tasks,
         )
+        self._rounds = Rounds(of_rounds)
+        self._kept_models = KeptModels(self._rounds, of_rounds, lambda: context.checkpointing.folder / SCRIPT_FOLDER)
+        self.donor.kept_file = self._kept_models.file_of
         self.script_requests = ScriptRequests(
             self._rounds,
+            self._kept_models,
             RequestsContext(
                 membership=self.membership,
                 engine=self.engine,
@@ -419,6 +423,7 @@ class Session:
                 Method.COMPARE: self.comparison.answer,
                 Method.OFFER: self.donor.offer,
                 Method.REPORT: self._rounds.answer,
+                Method.KEPT: self._kept_models.answer,
             },
             {
                 StreamMethod.EXCHANGE: self.engine.converse,
@@ -439,6 +444,7 @@ class Session:
             Method.OFFER: self.donor.offer,
             Method.SHARE: self.samples.answer,
             Method.REPORT: self._rounds.answer,
+            Method.KEPT: self._kept_models.answer,
             Method.RELAY_WAIT: self.relay.wait,
             Method.RELAY_CALL: self.relay.call,
             **self.algorithm.unary(),
@@ -490,7 +496,6 @@ class Session:
         self.membership.close()
         self.gossip.close()
         self.samples.close()
-        self.early_end.close()
         self._rounds.close()
         self.close_relay()
 

@@ -141,6 +141,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self._length.begin()
         finish = functools.partial(self._finish_before_callbacks, trainer, node)
         self._pace = FitPace(trainer, loop_of(node), self._length, self._memory, finish)
+        remembers |= self._memory.resumed.sees_kept
         self._ending = RunEnding(trainer, node, self._pace.replay, load_best=self._load_best, remembers=remembers)
         self._average.warn_if_idle(self._length.run_epochs)
 

@@ -76,6 +76,7 @@ class FitPace:
         """The total of batches at the latest validation, which a step that is made again must not repeat."""
         # These are positions in samples, as the size of a step may change.
         self._caught_up_at = self._paced.position(memory.resumed.first_count(self._progress.count))
+        self._paced.follow(lambda: self._progress.count)
         self._repeats_until = memory.stored_position
         self._is_behind = True
         """Whether the Trainer may still be before one of them."""
@@ -280,6 +281,7 @@ class FitPace:
         if ends_epoch and self._has_whole_epochs and this is not None and not self._loop.steps.detached:
             self._loop.end_pass(this)  # the nodes may agree on their model here
         self._end_if_over(outputs, ends_epoch=ends_epoch)
+        self._paced.step_counted()
 
     def _end_if_over(self, outputs: Any, *, ends_epoch: bool) -> None:
         loop = self._loop
@@ -289,7 +291,7 @@ class FitPace:
         if self.is_over and loop.steps.made:  # the final model is new, whatever the step's number is
             self.replay.switch(is_on=False)
         # The other nodes must not wait for the dry steps and the validations that this Trainer has left.
-        if self.is_over or (loop.run().ended and not self.replay.is_on):
+        if self.is_over or (not self.replay.is_on and loop.may_finish()):
             self._finish(outputs)
 
     def _validates(self, *, is_due: bool) -> bool:

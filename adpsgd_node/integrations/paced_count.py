@@ -6,6 +6,8 @@ run has come as far. The count is of steps of this node's own batch, also if the
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.steps import RunSteps
 from adpsgd_node.integrations.common import ScriptLimit
@@ -26,6 +28,11 @@ class PacedCount:
         self.limit = limit
         self._pacer = Pacer(loop)
 
+    def follow(self, count: Callable[[], int]) -> None:
+        """Let the node read the Trainer's count, by which it names the agreement before an evaluation or a save."""
+        assert isinstance(self._loop.driver, TrainerDriver), "the callback has set it"
+        self._loop.driver.read_position = lambda: self.position(count())
+
     def close(self) -> None:
         """Free what dry steps would repeat, as the Trainer has ended."""
         ITERATIONS.stop()
@@ -45,6 +52,20 @@ class PacedCount:
         """Return the count at the end of the training, which may change with the run's target; 0 if it has no end."""
         end = self.limit.end()
         return end and self.head_start + self._loop.steps.steps_at(end - 1, 1.0) + 1
+
+    def before_first_unseen(self, count: int) -> int | None:
+        """Return the count before that of the first later model that only peers have kept; None without one.
+
+        A Trainer that catches up evaluates from there on, and gets these models. Only rank 0 knows that count.
+        """
+        uses = self._pacer.uses
+        position = 0 if uses is None else uses.first_unseen(self.position(count))
+        return self.head_start + self._loop.steps.steps_at(position, 1.0) - 1 if position else None
+
+    def step_counted(self) -> None:
+        """Note that the count has risen, before the Trainer's callbacks see it."""
+        if self._pacer.uses is not None and not self._loop.steps.detached:
+            self._pacer.uses.after_step()
 
     def is_over(self, count: int) -> bool:
         """Return whether the Trainer is at its last count, or level with a run that has ended before its target."""

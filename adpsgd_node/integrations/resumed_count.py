@@ -33,6 +33,8 @@ class ResumedCount:
     def __init__(self, loop: Loop, paced: PacedCount) -> None:
         self.stored = 0
         """The count that an earlier start has reached."""
+        self.sees_kept = False
+        """Whether the Trainer begins before the run's count, to evaluate the models that the other nodes have kept."""
         self._loop = loop
         self._paced = paced
         self._is_exact = True
@@ -64,6 +66,7 @@ class ResumedCount:
         """Return the count at which a Trainer that has `count` makes its first step. All ranks must call this.
 
         That is usually the run's count. But a script that is only a few steps behind keeps these, and their logs.
+        And one that lacks a kept model begins before that.
         """
         loop, paced = self._loop, self._paced
 
@@ -76,7 +79,11 @@ class ResumedCount:
                 first = min(first, paced.last_count() or first) - 1
             return max(count, first)
 
-        return loop.on_all_ranks(choose)
+        first = loop.on_all_ranks(choose)
+        own = max(count, self.stored)
+        before_kept = loop.on_all_ranks(lambda: first if (found := paced.before_first_unseen(own)) is None else found)
+        self.sees_kept = own <= before_kept < first
+        return before_kept if self.sees_kept else first
 
     def is_repeated(self, count: int) -> bool:
         """Return whether an earlier start has logged, evaluated and saved at this count."""

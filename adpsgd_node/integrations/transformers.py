@@ -133,9 +133,9 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             loop,
             f"metric_for_best_model={args.metric_for_best_model!r}",
             "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
-            remembers=self._memory.knows_best or begins_run_at_checkpoint,
+            remembers=self._memory.knows_best or self._memory.count.sees_kept or begins_run_at_checkpoint,
         )
-        loop.agreement.use.declare(is_used=_uses_model_after_epochs(args, self._callbacks))
+        paced.follow(lambda: self._count(state))
         self._limit.warn_if_below_target()
         self._early_stop = EarlyStop(control, state, node)
         self._first_samples = loop.progress().samples
@@ -307,12 +307,15 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """Leave out the logs, evaluations and checkpoints of an earlier start, and those of a long catching up.
 
         All steps before the first real one have the same model, which early stopping would take for a lack of progress.
+        But a Trainer that gets the other nodes' kept models evaluates these.
         """
         self._memory.withhold(args, control)
         loop = self._loop
         is_behind = loop.has_fallen_behind if self._has_dry_steps else loop.skipping
         if is_behind and not loop.steps.made and not self._is_over(state):
-            control.should_log = control.should_evaluate = control.should_save = False
+            control.should_log = False
+            if not self._memory.count.sees_kept:
+                control.should_evaluate = control.should_save = False
 
     def _request_last_checkpoint(self, args: Any, state: Any, control: Any) -> None:
         """End training, with the checkpoint and the evaluation that Trainer makes after the last of its steps."""
@@ -374,15 +377,6 @@ def _lift_epoch_limit() -> None:
         for callback in callbacks:
             callback._epochs = epochs if args.max_steps > 0 else 0
         return sys.maxsize if callbacks and args.max_steps > 0 else epochs, *others
-
-
-def _uses_model_after_epochs(args: Any, callbacks: list[Any]) -> bool:
-    """Return whether the Trainer evaluates or saves at the end of an epoch, or a callback of the script may do so."""
-    own = (type(one) for one in callbacks if not type(one).__module__.startswith(("transformers.", "adpsgd_node.")))
-    has_hook = any(
-        kind.on_epoch_end is not TrainerCallback.on_epoch_end for kind in own if hasattr(kind, "on_epoch_end")
-    )
-    return has_hook or "epoch" in (args.eval_strategy, args.save_strategy)
 
 
 def _warm_up(scheduler: Any) -> int | None:

@@ -254,6 +254,7 @@ class PacedTrainer:
         if self._is_uncounted:
             self._listener.on_step_end(args, state, control)
         else:
+            self._paced.step_counted()
             control = self._own["on_step_end"](args, state, control, **named)
         control.should_epoch_stop |= ends_epoch
         return control

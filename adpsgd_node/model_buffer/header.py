@@ -32,7 +32,7 @@ from adpsgd_node.model_buffer.agreement_table import AgreementTable
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
 
-HEADER_BYTES = 36864
+HEADER_BYTES = 40960
 STEP_SECONDS_ENTRIES = 1024
 """Length of the ring buffer of step times; step s has the entry s % 1024."""
 
@@ -60,10 +60,10 @@ _LOGGED = 8192
 _ASSIGNED = 2048
 _OWN_LANE = 16384
 _DIGESTS = _OWN_LANE + LANE_TABLE_BYTES
-_AGREEMENT = 18176
 _PEER_LANE = 18432
 _SAME_BATCHES = _PEER_LANE + LANE_TABLE_BYTES
 _GRADIENT = 20480
+_AGREEMENT = 36864
 
 LOGGED_BYTES = 8192
 
@@ -450,9 +450,9 @@ class Header(ctypes.Union):
         """How far the trainer has read its stream, and its gifts; written by the trainer."""
         self.peer_lane = LaneTable(self.memory[_PEER_LANE : _PEER_LANE + LANE_TABLE_BYTES])
         """The same of the peer that was last heard, with all peers' gifts to this node; written by the daemon."""
-        self.agreement = AgreementTable.from_buffer(self.memory[_AGREEMENT:_PEER_LANE])  # type: ignore[arg-type]
+        self.agreement = AgreementTable.from_buffer(self.memory[_AGREEMENT:])  # type: ignore[arg-type]
         """The requests for the agreed model of an epoch."""
-        self.gradient: npt.NDArray[np.float32] = self.memory[_GRADIENT:].view(np.float32)
+        self.gradient: npt.NDArray[np.float32] = self.memory[_GRADIENT:_AGREEMENT].view(np.float32)
         """The latest sample of the gradient; written by the trainer."""
         self._digests = self.memory[_DIGESTS:].view(np.uint32)[: COMPARED_STEPS + 1]
 
@@ -514,7 +514,7 @@ class Header(ctypes.Union):
 
 
 assert _FIRST_ENTRY + MAX_LOGGED * _ENTRY.itemsize <= LOGGED_BYTES
-assert _DIGESTS + 4 * (COMPARED_STEPS + 1) <= _AGREEMENT
+assert _DIGESTS + 4 * (COMPARED_STEPS + 1) <= _PEER_LANE
 
 
 class LoggedTable:

@@ -67,6 +67,7 @@ class Method(enum.Enum):
     WORLD = "/adpsgd.v1.Model/World"
     SHARE = "/adpsgd.v1.Samples/Share"
     REPORT = "/adpsgd.v1.Agreement/Report"
+    KEPT = "/adpsgd.v1.Agreement/Kept"
     RELAY_WAIT = "/adpsgd.v1.Relay/Wait"
     RELAY_CALL = "/adpsgd.v1.Relay/Call"
 

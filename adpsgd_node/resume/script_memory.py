@@ -143,6 +143,8 @@ class ScriptMemory:
         """The daemon's last request for a checkpoint that `remember` has seen."""
         self.has_score_of_other = False
         """Whether the script has taken the best score of another node, whose best model's file it shares."""
+        self.has_true_score = False
+        """Whether the script has validated, since its last step, what it would have kept up to there."""
         self.saves = 0
         """How often the script has changed a file, other than by appending."""
         self._host = host
@@ -292,7 +294,30 @@ class ScriptMemory:
                 )
         self._report_problems()
 
+    def take_written(self) -> list[str]:
+        """Return the files that the script has written or renamed since the last call."""
+        return [] if self._files is None else self._files.take_written()
+
+    def best_paths(self) -> list[str]:
+        """Return the files that the script has written with its best score, as of the last snapshot."""
+        return best_files.paths_of(self._stored if self.is_repeating else self._last)
+
     # Catching up
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether the script goes through what an earlier start has validated and saved."""
+        return self._phase is Phase.REPEATING
+
+    @property
+    def has_earlier_files(self) -> bool:
+        """Whether the script may write over files of the run's training, of an earlier start or of another node."""
+        return self._files is None or bool(self._files.earlier or self._files.shared)
+
+    def withdraw_models(self, paths: Collection[str]) -> None:
+        """Remove the saved models among these files, as they have the script's initial weights."""
+        if self._files is not None:
+            self._files.withdraw(path for path in paths if is_model(path))
 
     def before_dry_step(self, *, skips: bool, has_validated: bool) -> None:
         """Like `before_step`, but return at once if nothing has happened since the last step, as is usual."""
@@ -315,7 +340,8 @@ class ScriptMemory:
             return
         self._thread = os.getpid(), threading.get_ident()
         if self._variables is not None and self._patience and self._sees_variables():
-            self._variables.give_patience_back(self._patience)
+            self._variables.give_patience_back(self._patience, counts=not self.has_true_score)
+        self.has_true_score = False
         if not point.by_framework and (files is not None or skips):
             was_training = self._phase is Phase.TRAINING and self._last_step is not _LastStep.SKIPPED
             self._read_loop(point, again=trains and was_training)
@@ -553,14 +579,21 @@ class ScriptMemory:
         elif self._has_entries_already(self._host.point()):
             files.set_stage(repeats=True, skips=True)
 
-    def forbids_exit(self, file: str, line: int) -> bool:
-        """Return whether the script must not leave its loop by the test in this line, as it has seen no new model."""
+    def forbids_exit(self, file: str, line: int, *, is_level: bool = False) -> bool:
+        """Return whether the script must not leave its loop by the test in this line, as it has seen no new model.
+
+        is_level: whether the script has the model that belongs to its position, although it has only skipped steps.
+        """
         if self._variables is None or self._host.is_leaving():
             return False
         data = self._variables.data
         if self._phase is Phase.REPEATING and not self._is_edited and not _lost_best(self._stored):
             return (file, line) in data.early_exits
-        return self._last_step is _LastStep.SKIPPED and not self._has_finished and (file, line) in data.counted_exits
+        if self._has_finished or is_level:
+            return False
+        # The other scripts have gone on from here, however a test has come to its result.
+        is_overtaken = self.has_true_score and (file, line) in data.outer_exits
+        return is_overtaken or (self._last_step is _LastStep.SKIPPED and (file, line) in data.counted_exits)
 
     def _restore(self, files: KeptFiles, point: Point) -> None:
         """End `Phase.REPEATING`: give the script its files and its data back."""

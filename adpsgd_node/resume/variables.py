@@ -124,12 +124,15 @@ class LoopVariables:
             if one.role in (Role.SCORE, Role.DECIDED) and (value is False or (one.counts and type(value) is int))
         }
 
-    def give_patience_back(self, before: dict[Variable, Any]) -> None:
-        """Undo what has counted toward an early stop since `patience` has returned `before`."""
+    def give_patience_back(self, before: dict[Variable, Any], *, counts: bool = True) -> None:
+        """Undo what has counted toward an early stop since `patience` has returned `before`.
+
+        counts: False undoes only the flags, as the counts are those of the other nodes' scripts.
+        """
         places = Places()
         for variable, value in before.items():
             present = places.get(variable.place)
-            if value is False or (type(present) is int and (present - value) * variable.counts > 0):
+            if value is False or (counts and type(present) is int and (present - value) * variable.counts > 0):
                 places.set(variable.place, value)
 
     def _is_worth_keeping(self, variable: Variable, value: Any) -> bool:

@@ -91,6 +91,8 @@ class LoopData:
         """File and line of each test that may end the training because of a score."""
         self.counted_exits = {at for at in looping if exits[at] & waiting}
         """Those of them that test a count of validations without an improvement."""
+        self.outer_exits = {at for at in looping if codes and self._ends_only_outer_loop(codes[0], *at)}
+        """File and line of each test that ends the outermost loop."""
         self.patience_exits = patience_exits(codes, waiting)
         self._variables: dict[tuple[Place, type], Variable | None] = {}
 
@@ -124,6 +126,12 @@ class LoopData:
         loops = (one for one in ast.walk(code.loops[0]) if isinstance(one, ast.For | ast.While))
         around = [one for one in loops if one.lineno <= line <= (one.end_lineno or 0)]
         return bool(around) and all(one in code.loops or isinstance(one, ast.For) for one in around)
+
+    @staticmethod
+    def _ends_only_outer_loop(code: Code, file: str, line: int) -> bool:
+        loops = (one for outer in code.loops[:1] for one in ast.walk(outer) if isinstance(one, ast.For | ast.While))
+        around = [one for one in loops if one.lineno <= line <= (one.end_lineno or 0)]
+        return file == code.code.co_filename and len(around) == 1
 
     def _all_updates(self) -> Iterator[tuple[Code, Update]]:
         """Yield all updates. A change of a parameter's object also counts for the argument: `log(history, loss)`."""

@@ -69,6 +69,7 @@ class Patch(enum.Enum):
         "run only the closure and the hooks in a no-op step",
     )
     DRY_CALLS = Scope.ALL, "`Module.__call__` and `torch.compile`", "repeat the outermost calls in a dry iteration"
+    MODEL_USES = Scope.ALL, "`Module.state_dict` and `Module.__getstate__`", "agree on the model before it is saved"
     DRY_LOSSES = (
         Scope.ALL,
         "`cross_entropy`, `nll_loss`, `mse_loss`, `l1_loss`, `smooth_l1_loss` and `binary_cross_entropy_with_logits` "

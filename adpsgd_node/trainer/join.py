@@ -61,6 +61,7 @@ from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_waits import OnWait, WaitCounter
 from adpsgd_node.trainer.hook import plain_optimizers
 from adpsgd_node.trainer.link import DaemonLink
+from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.guard import ModelGuard
@@ -177,6 +178,7 @@ def join(
         schedulers=None if scheduler is None else _schedulers(scheduler),
         dataset_size=dataset_size,
         guard=ModelGuard(inventory, optimizers),
+        called=CalledModules(inventory.model),
         copies=WeightCopies(inventory.model, optimizers, user.objects),
         counted_index=None if counts is None else _position(counts, optimizers),
         scale_lr=scale_lr,
@@ -413,6 +415,8 @@ def _wait_to_start(
     ready = replace(options, port=port, rest=frozen.encoded(), compared=frozen.comparison.at_start())
     connection.link.send(replace(ready, samples=frozen.samples()))
     go = connection.link.receive(Go, None)
+    if go.donor and connection.attached.agrees_on_epochs and is_unchanged():
+        replica.keep_initial_values()
     replica.bind(from_live=resumed or go.adopted)
     return go
 

@@ -11,6 +11,7 @@ The loop's driver (`drivers/`) says where the training starts, what its target i
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import math
@@ -131,6 +132,25 @@ class PassWatcher(Protocol):
     def close(self) -> None: ...
 
 
+class UseWatcher(Protocol):
+    """What `ModelUses` hears of a loop that makes all its iterations."""
+
+    is_in_pause: bool
+    """Whether the script has used its model since its last step."""
+    has_seen_kept: bool
+    """Whether the script has missed validations, and has got a kept model for each."""
+
+    def ahead_of_use(self) -> None:
+        """Note the end of an epoch, after which the script may use its model. All ranks call this."""
+
+    def end_pause(self) -> None:
+        """Give the script its own weights back, as it trains on."""
+
+    def has_unseen(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
 class Loop:
     """The training loop of one script, from `join` on.
 
@@ -214,6 +234,10 @@ class Loop:
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
         self.memory = ScriptMemory(self._memory_host())
         self.agreement = EpochAgreement(host.agreement, self.on_all_ranks)
+        self.uses: UseWatcher | None = None
+        """None if the nodes agree only after each pass, or never."""
+        self._awaits_pass_end = False
+        """Whether an agreement may follow the training pass."""
 
     def drive_by(self, driver: Driver) -> Driver:
         """Replace the loop's driver, once the script has shown which kind of loop it has. Return the new driver."""
@@ -226,7 +250,7 @@ class Loop:
         self.has_all_iterations = self.check.has_all_iterations = self.rates.has_all_iterations = True
         parameter = self.training.optimizers[0].param_groups[0]["params"][0]
         self._dry_cost = DryCost(self.host.header, parameter.device, lambda: ITERATIONS.calls.computed_s)
-        ITERATIONS.on_begin = self._begin_iteration
+        ITERATIONS.on_begin, ITERATIONS.on_new_module = self._begin_iteration, self.training.called.note
 
     @property
     def _is_between_real_steps(self) -> bool:
@@ -235,6 +259,8 @@ class Loop:
 
     def _begin_iteration(self, is_dry: bool) -> None:
         assert self._dry_cost is not None, "see `make_all_iterations`"
+        if not is_dry and self.uses is not None and self.uses.is_in_pause:
+            self.uses.end_pause()
         if is_dry and self._is_between_real_steps and not self.rank.index:
             self._dry_cost.begin()
         else:
@@ -350,10 +376,9 @@ class Loop:
         if order is not None and not self.passes.is_training_data(order.size):
             self.check.other_pass(order.size)
             return None
-        if self.steps.no_op and not self.steps.detached and not self.driver.asks_to_stop and self.run().ended:
+        if self.steps.no_op and not self.steps.detached and not self.driver.asks_to_stop and self.may_finish():
             # Or else the other nodes would wait until this loop has skipped all its epochs.
             self.driver.finish(FinishReason.RUN_ENDED)
-        self.agreement.use.stop()
         self._jumps = jumps or self.driver.jumps_to_epoch()
         if order is not None and not self.passes.trained and not self.steps.detached:
             self._begin_first_pass(order, shown_epoch)
@@ -361,6 +386,10 @@ class Loop:
         self._drawings = [one for one in self._drawings if one.this is self.passes.current or not one.this.closed]
         self._drawings.append(Drawing(self.passes, this, order, self.host.source))
         return self._drawings[-1]
+
+    def may_finish(self) -> bool:
+        """Return whether the run has ended, and the script has validated all that the other scripts have kept."""
+        return self.run().ended and (self.uses is None or self.is_leaving or not self.uses.has_unseen())
 
     def partner(self, order: Order, data: Any) -> Drawing | None:
         """Return the drawing of the pass over other data that a new pass goes along with, as in `zip`; else None."""
@@ -399,8 +428,18 @@ class Loop:
 
     def made_last_step(self, this: Pass) -> None:
         """Agree on the epoch's model after the last step of a pass. A script may validate before the pass ends."""
-        if self.agreement.is_due:
+        if self._awaits_pass_end:
             self._agree_on_epoch(this)
+
+    @contextlib.contextmanager
+    def replacing_weights(self) -> Iterator[None]:
+        """Enclose the node's own change of the model between two steps, which is not to be undone or recorded."""
+        if self._weights.are_held:
+            self._weights.release()
+        with self.driver.replacing_weights():
+            yield
+        if self._buffers.are_kept:  # the next step is a no-op, after which these are put back
+            self._buffers.keep()
 
     def leave_epoch(self, this: Pass) -> None:
         """End a skipped pass without a step, as the script leaves its epoch. Raises `SystemExit` if the node leaves."""
@@ -550,6 +589,8 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
+        if self.uses is not None and self.uses.is_in_pause:
+            self.uses.end_pause()
         has_validated = ITERATIONS.evaluations != self.validations.calls and self._note_evaluations()
         if self.has_all_iterations and ITERATIONS.step_is_dry:
             self._begin_dry_step(has_validated=has_validated)
@@ -667,8 +708,8 @@ class Loop:
             self._summary_step = self.steps.tried + self.summarize(False)
         # A wrapper that reads ahead has ended the pass before this step.
         this = self.passes.current
-        if self.agreement.is_due and this is not None and this.exhausted and self._agree_on_epoch(this):
-            self.driver.pass_ended()
+        if self._awaits_pass_end and this is not None and this.exhausted and self.uses is None:
+            self._agree_on_epoch(this)
 
     def remember(self, epoch: int | None = None) -> None:
         """Store the script's own data for a restart; see `ScriptMemory.remember`."""
@@ -681,6 +722,9 @@ class Loop:
         log_decision(f"the node finishes, because {reason.value}", evidence)
         self._end_summary()
         self._close_pass_watcher()
+        if self.uses is not None:
+            self.uses.end_pause()
+        self._awaits_pass_end = False
         self.agreement.before_finish()
         self.passes.finish()
         self.check.loop_ended()
@@ -701,6 +745,9 @@ class Loop:
         self._end_summary()
         self._close_pass_watcher()
         self.agreement.close()
+        if self.uses is not None:
+            self.uses.close()
+        self.uses, self._awaits_pass_end = None, False
         self.steps.detach()
         self._settle_buffers(undo=False)  # the model may have got its final values
         self._weights.forget()
@@ -761,7 +808,7 @@ class Loop:
             self._settle_buffers(undo=True)  # for batches that have followed the last step
             if self._skips_step:  # the no-op step that is due comes in the next pass
                 self._buffers.keep()
-        if self.agreement.is_due:
+        if self._awaits_pass_end:
             self._agree_on_epoch(this)
         self.check.pass_ended(this)
         self.driver.pass_ended()
@@ -773,29 +820,31 @@ class Loop:
         this = self.passes.current
         assert this is not None, "its first step begins"
         has_epochs = this.shape is not None and not (this.shape.endless or self._jumps or self.driver.counts_steps)
-        if self.agreement.is_on and has_epochs:
+        self._awaits_pass_end = self.agreement.is_on and has_epochs
+        if self._awaits_pass_end and self.uses is None:
             is_skipped = this.after_end or self.passes.is_skipped(this, self.run())
-            self.agreement.pass_began(this.epoch, trains=not is_skipped)
+            self.agreement.pass_began((this.epoch + 1) * self.epoch_samples, trains=not is_skipped)
 
-    def _agree_on_epoch(self, this: Pass) -> bool:
-        """Agree on the model of a pass that has ended, once its last step is made; return whether nodes have agreed."""
+    def _agree_on_epoch(self, this: Pass) -> None:
+        """Agree on the model of a pass that has ended, once its last step is made."""
         if this.pending:
-            return False
+            return
+        self._awaits_pass_end = False
         # Under `--auto`, the final averaging follows the last pass, unless the last evaluation may choose the model.
         finishes = self.driver.last_pass_has_ended and is_unchanged() and not self.host.keeps_best()
-        if finishes or this.no_op or self.driver.counts_steps or self.is_leaving:
+        if self.uses is not None:
+            if not finishes:
+                self.uses.ahead_of_use()
+        elif finishes or this.no_op or self.driver.counts_steps or self.is_leaving:
             self.agreement.skip_pass()
-            return False
-        epochs = self.passes.epochs_at(self.run().target)
-        self._weights.forget()
-        has_agreed = self.agreement.pass_ended(
-            this.epoch,
-            max(0, epochs - this.epoch - 1) if epochs else None,
-            has_slow_weights=self.training.copies.on_delta is not None,
-        )
-        if has_agreed and self._buffers.are_kept:  # the next step is a no-op, after which these are put back
-            self._buffers.keep()
-        return has_agreed
+        else:
+            epochs = self.passes.epochs_at(self.run().target)
+            with self.replacing_weights():
+                self.agreement.pass_ended(
+                    (this.epoch + 1) * self.epoch_samples,
+                    max(0, epochs - this.epoch - 1) if epochs else None,
+                    has_slow_weights=self.training.copies.on_delta is not None,
+                )
 
     def _before_first_batch(self, this: Pass) -> None:
         """Update the script's memory if this pass follows the training pass, whose epoch is then complete."""

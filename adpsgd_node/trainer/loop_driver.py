@@ -7,6 +7,7 @@ script's target, and finishes the node before the script asks for that.
 from __future__ import annotations
 
 import abc
+from contextlib import AbstractContextManager, nullcontext
 
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.passes import Pass
@@ -103,6 +104,18 @@ class LoopDriver(abc.ABC):
     def pass_ended(self) -> None:  # noqa: B027 - likewise
         """Note that a training pass has no further batch."""
 
+    def position(self) -> int:
+        """Return the samples that one machine has trained at this point, if the script makes all its iterations."""
+        return 0
+
+    def replacing_weights(self) -> AbstractContextManager[None]:
+        """Return a block in which the node itself changes the model."""
+        return nullcontext()
+
+    def finishes_before_use(self) -> bool:
+        """Finish if the script is about to validate or save after its last batch; return whether it has finished."""
+        return False
+
     def explains_rate(self) -> bool:
         """Return whether a rate that the script has just changed by hand follows the run."""
         return False
@@ -124,6 +137,10 @@ class LoopDriver(abc.ABC):
 
     def has_rounds_left(self) -> bool:
         """Return whether the script's outermost loop is known not to have had all its rounds."""
+        return False
+
+    def is_where_scripts_left(self) -> bool:
+        """Return whether the script has come to where the scripts had left their loops, before their restart."""
         return False
 
     def reads_stream_again(self) -> bool:

@@ -33,6 +33,7 @@ from adpsgd_node.core.run.epoch_spans import EpochSpan
 from adpsgd_node.errors import AdpsgdError, ConfigError, DaemonLostError, DisagreementError, TrainerError
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import DataParallelRank, read_place
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost
 from adpsgd_node.trainer.agreement.requests import Requests
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
@@ -490,6 +491,7 @@ class Node:
             ),
             self._reader,
             training.copies.averages,
+            training.called,
         )
         self._early_exit = EarlyExit(self._view, lambda: self._progress().samples, connection.link.check, self.detach)
         self._urgent_save = UrgentSave(self._header, self._interrupted)
@@ -771,12 +773,16 @@ class Node:
     def _agreement_host(self) -> AgreementHost:
         """Return what the `EpochAgreement` needs of this node. The strategy and the handlers do not exist yet."""
         leads = self._group is None or self._group.rank.number == 0
+        layout = self._connection.model_buffer.layout
         return AgreementHost(
             is_on=self._connection.attached.agrees_on_epochs,
             header=self._header,
             view=self._view,
+            layout=layout,
             replica=self._replica,
-            requests=Requests(self._header, self._daemon_wait, self._wake_daemon) if leads else None,
+            requests=Requests(self._header, self._daemon_wait, self._wake_daemon, ELEMENT_BYTES * layout.elements)
+            if leads
+            else None,
             without_steps=lambda: self._strategy.without_steps(),
             uninterrupted=lambda: self._exit_handlers.uninterrupted(),
             set_batch_counters=self._frozen.set_batch_counters,

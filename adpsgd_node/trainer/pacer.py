@@ -8,6 +8,7 @@ from adpsgd_node.core.loop.pace import FAR_SPREADS, Turn, choose_turn, spread_of
 from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.model_uses import ModelUses
 
 LONG_CATCH_UP = 1000
 """Dry steps in a row that take so long that other nodes might wait for this node's samples."""
@@ -28,6 +29,7 @@ class Pacer:
         training = loop.training
         ITERATIONS.start(training.model, training.optimizers, repeats_calls=not training.compute_calls)
         loop.make_all_iterations()
+        self.uses = loop.uses = ModelUses(loop) if loop.agreement.is_on else None
 
     def behind(self, position: float) -> float:
         """Return the steps by which a position is behind the run; negative if it is ahead. Only rank 0 knows that."""
@@ -44,6 +46,11 @@ class Pacer:
         """
         loop = self._loop
         loop.training.copies.averages.reach(position)
+        if (uses := self.uses) is not None:
+            if loop.steps.made >= uses.announce_at_step:
+                uses.announce()
+            if position < uses.expected and not 0 < end < uses.expected:  # the nodes wait for each other there, too
+                end = uses.expected
 
         def choose() -> int:
             run = loop.run()

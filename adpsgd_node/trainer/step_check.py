@@ -199,6 +199,8 @@ class StepCheck:
         run, this = self._run(), self._passes.current
         if this is None or this.shape is None or run.ended or self.driver.has_counter:
             return
+        if self.driver.is_where_scripts_left():
+            return
         # A late node's first steps in an epoch that it trains may change nothing, too, and so show the same model.
         if this.no_op or (self._steps.no_op and not self._steps.made):
             trained = run.progress // this.shape.size

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.resume.fingerprint import Fingerprint
+from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.wire.trainer import Go
@@ -29,6 +30,8 @@ class Training:
     """Detects changes to the model and the optimizers since `join`."""
     copies: WeightCopies
     """Keeps copies of the weights, such as an optimizer's master weights or an EMA, in line with the model."""
+    called: CalledModules
+    """Keeps the buffers of other modules that the training calls."""
     counted_index: int | None = None
     """Index of the only optimizer whose steps count; None if the steps of all optimizers count."""
     scale_lr: bool = False

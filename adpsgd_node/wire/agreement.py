@@ -1,4 +1,4 @@
-"""Encode and decode the messages with which nodes agree on an epoch's model.
+"""Encode and decode the messages with which nodes agree on a model.
 
 The chunks and the trailer of a transfer are those of a fetch (`wire.model`), with the same field numbers.
 """
@@ -8,8 +8,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from adpsgd_node.core.epoch_agreement.message import FINAL_ROUND, MAX_CHILDREN, MAX_SILENT, Place, Report
-from adpsgd_node.ids import NodeId, RunId
+from adpsgd_node.core.epoch_agreement.message import (
+    FINAL_ROUND,
+    MAX_CHILDREN,
+    MAX_LISTED,
+    MAX_SILENT,
+    KeptModel,
+    Place,
+    Report,
+)
+from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.rule import (
     NAME,
@@ -62,10 +70,24 @@ class AverageRequest:
     key: int
 
 
+@dataclass(frozen=True, slots=True)
+class KeptRequest:
+    run_id: RunId
+    source: NodeId
+    schema: SchemaHash
+
+
+@dataclass(frozen=True, slots=True)
+class KeptAnswer:
+    models: Annotated[tuple[KeptModel, ...], many(form(KeptModel, round=at_most(FINAL_ROUND), steps=TOTAL), MAX_LISTED)]
+
+
 _REQUEST: Rule[AverageRequest] = one_of(
     "frame", "expected AverageRequest as the first frame", request=form(AverageRequest)
 )
 
 encode_report, decode_report = coder(agreement_pb2.PassReport, in_this_protocol(form(PassReport)), MAX_REPORT_BYTES)
 encode_answer, decode_answer = coder(agreement_pb2.PassAnswer, form(PassAnswer), MAX_REPORT_BYTES)
+encode_kept_request, decode_kept_request = coder(agreement_pb2.KeptRequest, form(KeptRequest), MAX_REPORT_BYTES)
+encode_kept_answer, decode_kept_answer = coder(agreement_pb2.KeptAnswer, form(KeptAnswer), MAX_REPORT_BYTES)
 encode_request, decode_request = coder(agreement_pb2.AverageFrame, _REQUEST, MAX_REPORT_BYTES)

@@ -208,6 +208,8 @@ class FetchRequest:
     """With `tensors` or `best`: the caller has the parts before this one."""
     moments: bool = False
     """Send the file with the second moments of the script's optimizers, instead of anything else."""
+    kept: int = 0
+    """Send the file with the model of this round that the script has kept, instead of chunks; 0: no such file."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -40,6 +40,7 @@ REQUESTS: dict[Method, type[Message]] = {
     Method.SETTLE: exchange_pb2.SettleRequest,
     Method.OFFER: model_pb2.OfferRequest,
     Method.WORLD: model_pb2.WorldRequest,
+    Method.KEPT: agreement_pb2.KeptRequest,
     Method.REPORT: agreement_pb2.PassReport,
 }
 FRAMES: dict[StreamMethod, type[Message]] = {

@@ -21,7 +21,7 @@ from adpsgd_node.daemon.control.admin import request_target
 from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.net.transport import Method, StreamMethod
-from adpsgd_node.wire.agreement import PassReport, encode_report
+from adpsgd_node.wire.agreement import KeptRequest, PassReport, encode_kept_request, encode_report
 from adpsgd_node.wire.chunk import encode_chunk
 from adpsgd_node.wire.commands import TargetChange
 from adpsgd_node.wire.framing import decode_frame, encode_frame, encode_reconcile
@@ -104,6 +104,7 @@ def _calls(node: NodeId) -> dict[Method, bytes]:
         Method.JOIN: encode_join_request(join),
         Method.SETTLE: encode_reconcile(reconcile),
         Method.OFFER: encode_offer_request(offer),
+        Method.KEPT: encode_kept_request(KeptRequest(RUN, WHO, bytes(32))),
         Method.REPORT: encode_report(PassReport(RUN, Report(source=WHO, sequence=1, round=1, has_arrived=True))),
     }
 

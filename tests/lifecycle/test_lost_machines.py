@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader
 
 import adpsgd_node
 from adpsgd_node.checkpoint.model_file import read_metadata
-from adpsgd_node.daemon.finishing import early_end
 from lifecycle.machine import Machine, virtual_machine
 from lifecycle.memory_life import MemoryLife
 
@@ -73,15 +72,11 @@ class Run:
                     break
 
 
-@pytest.mark.parametrize(("names", "end"), [("ab", "training is finished"), ("abc", "The run stays open: the same")])
-def test_early_stopping_ends_the_survivor_but_not_the_run_of_a_silent_majority(
-    names: str, end: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(early_end, "LONG_DEAD_S", 2.0)
-    monkeypatch.setattr(early_end, "RECOUNT_S", 0.5)
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_early_stopping_ends_the_survivor_but_not_the_run_of_the_silent_nodes(names: str) -> None:
     with virtual_machine() as machine:
         assert machine.loop.run_until_complete(Run(machine, votes=True).carry_out(names)) < 0.9 * TARGET
-    assert end in "\n".join(machine.log)
+    assert "The run stays open: the same" in "\n".join(machine.log)
     assert not machine.defects
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -24,6 +25,7 @@ from adpsgd_node.auto.pace.step_cadence import StepCadence
 from adpsgd_node.auto.say import say
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.finish import FinishReason
+from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.core.loop.start import CounterEvidence, decide_start
 from adpsgd_node.core.loop.steps import Meaning
@@ -51,7 +53,8 @@ class PlainDriver(EpochDriver):
     def __init__(self, loop: Loop, *, has_loader: bool) -> None:
         """Create it before the loop's first pass, and call `begin` after that."""
         super().__init__(loop)
-        self.planner = Planner(loop, Pacer(loop))
+        self._pacer = Pacer(loop)
+        self.planner = Planner(loop, self._pacer)
         self.cadence: BatchCadence | StepCadence = (
             BatchCadence(loop, self.planner, self._step_ended)
             if has_loader
@@ -80,6 +83,8 @@ class PlainDriver(EpochDriver):
         self._first_pass_read = 0
         self._has_ended_step = self._has_left_epochs = self._has_warned = False
         self._may_have_resumed = True
+        self._was_left = False
+        """Whether the scripts had left their loops before the run's target when this node last ended."""
         self._vote = StopVote(loop, lambda: self._whole_training)
         self._leaving: EpochLeaving | None = None
         self._rounds: RoundLeaving | None = None
@@ -92,6 +97,7 @@ class PlainDriver(EpochDriver):
         """Follow the loop from the step in which the script has joined. reading: see `LoopLength`."""
         loop, restored = self.loop, self.loop.restored
         self._reading = self._latest_reading = reading
+        self._was_left = bool(loop.on_all_ranks(lambda: loop.host.header.agreement.was_left))
         self._training_readings = [reading] if reading else []
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
@@ -127,6 +133,20 @@ class PlainDriver(EpochDriver):
 
     def samples_in_pass(self) -> int:
         return self.cadence.stepped_samples if isinstance(self.cadence, BatchCadence) else 0
+
+    def position(self) -> int:
+        loop = self.loop
+        if loop.passes.shape is None:  # the batches of a stream differ between the nodes
+            return loop.steps.samples_at(self._position.steps)
+        return round(self._position.samples - self.cadence.ahead)
+
+    def replacing_weights(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._leaving is None else self._leaving.replacing_weights()
+
+    def finishes_before_use(self) -> bool:
+        # No step follows the last batches of a script that carries its gradients from epoch to epoch.
+        is_over = 0 < self.loop.run().target <= self.position() and self.loop.nodes() > 1
+        return is_over and self.finish(FinishReason.LAST_STEP)
 
     def in_trainer(self) -> bool:
         """Return whether this is the thread that trains."""
@@ -167,12 +187,14 @@ class PlainDriver(EpochDriver):
             loop.made_last_step(this)
         elif loop.steps.scale < 1 and self._length:
             self._check_smaller_batch()
+        if loop.rank.count > 1 and self._pacer.uses is not None and not loop.steps.detached:
+            self._pacer.uses.after_step()
         self.cadence.begin_next_step()
 
     def _is_at_end(self) -> bool:
         loop, run = self.loop, self.loop.run()
         if run.ended:
-            return not loop.is_leaving
+            return not loop.is_leaving and loop.may_finish()
         # A node that has trained alone has the run's model anyway, so it keeps its last step.
         if self._position.steps + 1 == self._length and loop.stops_alone and not loop.has_trained_alone:
             return run.target <= self.inferred_target
@@ -354,7 +376,9 @@ class PlainDriver(EpochDriver):
     @property
     def last_pass_has_ended(self) -> bool:
         this, run = self.loop.passes.current, self.loop.run()
-        return this is not None and this.exhausted and (run.ended or 0 < run.target <= self._position.samples)
+        if this is None or not this.exhausted:
+            return False
+        return 0 < run.target <= self._position.samples or self.loop.may_finish()
 
     def loop_ended(self) -> None:
         super().loop_ended()
@@ -373,9 +397,15 @@ class PlainDriver(EpochDriver):
     def holds_back(self, file: str, line: int) -> bool:
         """Answer `hooks.holds`."""
         loop = self.loop
-        if loop.memory.is_watching and self.in_trainer() and loop.memory.forbids_exit(file, line):
-            return True
+        if loop.memory.is_watching and self.in_trainer():
+            is_at_own_end = 0 < self.inferred_target <= self._position.samples
+            if not is_at_own_end and loop.memory.forbids_exit(file, line, is_level=self.is_where_scripts_left()):
+                return True
         return self.in_trainer() and self._vote.holds(file, line, SCRIPT.exit_cause)
+
+    def is_where_scripts_left(self) -> bool:
+        loop = self.loop
+        return self._was_left and self._pacer.behind(self._position.samples) <= FAR_SPREADS * spread_of(loop.nodes())
 
     def stops(self, file: str, line: int) -> bool:
         """Answer `hooks.stops`. A test within a step asks each time, so the usual answer takes no further call."""

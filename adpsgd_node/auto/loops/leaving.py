@@ -8,6 +8,7 @@ epoch there.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 
@@ -94,6 +95,9 @@ class EpochLeaving:
 
     def pass_ended(self) -> None:
         self._epochs.pass_ended()
+
+    def replacing_weights(self) -> AbstractContextManager[None]:
+        return self._epochs.replacing_weights()
 
     def round_began(self) -> None:
         """Note that the loop over epochs begins another iteration."""

@@ -1,8 +1,7 @@
 """Limit the time that a script spends on agreements: `FREE_S`, plus `SHARE` of its time in training passes.
 
 The *credit* is what is left of that time. One wait takes at most a part of it, so a frozen node leaves enough for later
-rounds. If only some epochs had an agreement, early stopping would compare the mean of all models with a node's own
-model, which is worse. So a node that cannot afford each round stops trying, until a round costs less than it earns.
+rounds. A node that cannot afford each round tries only some (`Spacing`), until a round costs less than it earns.
 """
 
 from __future__ import annotations
@@ -25,6 +24,8 @@ MEASURED_ROUNDS = 3
 """The cheapest of so many rounds counts as the usual cost, as a busy machine may delay a single one."""
 FORGETTING_PASSES = 10
 """Passes without a try after which these costs are forgotten. A fault or a busy link may have caused them."""
+MAX_LEVEL = 56
+"""Blocks of 2 ** 56 samples are longer than any run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +38,41 @@ class Allowance:
     """For the transfer, from the moment at which the node has its place."""
     limit_s: float
     """For both together."""
+
+
+class Spacing:
+    """Chooses the positions at which a node tries: the first one in each block of `2 ** level` samples.
+
+    The first position of a large block is also the first of a small one. So nodes that can afford different numbers of
+    rounds still meet in those of the most sparing node.
+    """
+
+    def __init__(self) -> None:
+        self.level = 0
+        self._least_level = 0
+        self._last = self._interval = 0
+        """The position of the latest use, and its distance from the one before."""
+
+    def chooses(self, position: int) -> bool:
+        """Note that the script uses its model at a position, and return whether the node tries there."""
+        earlier, self._last = self._last, position
+        self._interval = max(1, position - earlier)
+        return position >> self.level != earlier >> self.level
+
+    @property
+    def next_block(self) -> int:
+        """The first position that may be chosen after the latest use; 0 if each is."""
+        return self.level and ((self._last >> self.level) + 1) << self.level
+
+    def widen(self, *, for_good: bool = False) -> None:
+        """Choose about half as many positions."""
+        self.level = min(MAX_LEVEL, max(self.level + 1, self._interval.bit_length()))
+        self._least_level = self.level if for_good else self._least_level
+
+    def narrow(self) -> None:
+        """Choose about twice as many positions."""
+        is_each = self.level <= self._interval.bit_length()
+        self.level = max(self._least_level, 0 if is_each else self.level - 1)
 
 
 class WaitBudget:

@@ -1,8 +1,8 @@
 """Decide which nodes take part in a round, and when the round begins.
 
 A round begins when no further node is expected, or when the patience of one that waits has run out. A node is expected
-if its last report names that round, or if it has never reported here. So nobody waits for a node that is in another
-epoch, and a node whose script has frozen is waited for in one round only.
+if its last report allows for that round, or if it has never reported here. So nobody waits for a node that has passed
+the round, and a node whose script has frozen is waited for in one round only.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from adpsgd_node.core.epoch_agreement.message import ALONE, CALL_S, FINAL_ROUND, Place, Report, places_in_tree
+from adpsgd_node.core.epoch_agreement.message import ALONE, CALL_S, FINAL_ROUND, NO_ROUND, Place, Report, places_in_tree
 from adpsgd_node.ids import NodeId
 
 
@@ -23,6 +23,13 @@ class _Entry:
     heard_at: float
     place: Place | None = None
     """The answer to an arrival, once its round has begun."""
+    is_overdue: bool = False
+    """Whether a round has had to do without this node since that report."""
+
+    def is_coming_to(self, arrival: Report) -> bool:
+        own = self.report
+        is_before = own.or_later and NO_ROUND < own.round < arrival.round < FINAL_ROUND and not self.is_overdue
+        return (own.round == arrival.round or is_before) and own.schema == arrival.schema and not own.has_arrived
 
     @property
     def is_waiting(self) -> bool:
@@ -42,7 +49,7 @@ class Coordinator:
         """The nodes that may take part, each with its position in the order of a tree."""
         self._entries: dict[NodeId, _Entry] = {}
         self._last_round = 0
-        """The latest round of an epoch that has had a tree. Late nodes get no second tree, with a second model."""
+        """The latest round with a tree, apart from the final one. Late nodes get no second tree with another model."""
 
     def members_changed(self, members: Sequence[NodeId], now: float) -> None:
         """Set the nodes that may take part, in the order of a tree."""
@@ -97,10 +104,7 @@ class Coordinator:
         first = waiting[0].report
 
         def is_expected(node: NodeId) -> bool:
-            if (entry := self._entries.get(node)) is None:
-                return True
-            is_in_pass = (entry.report.round, entry.report.schema) == (first.round, first.schema)
-            return is_in_pass and not entry.report.has_arrived
+            return (entry := self._entries.get(node)) is None or entry.is_coming_to(first)
 
         silent = {node for entry in waiting for node in entry.report.silent}
         return sum(map(is_expected, self._members.keys() - silent))
@@ -112,5 +116,7 @@ class Coordinator:
             entry.place = places[entry.report.source]
         if len(reports) > 1 and reports[0].round != FINAL_ROUND:
             self._last_round = reports[0].round
+        for entry in self._entries.values():
+            entry.is_overdue |= entry.is_coming_to(reports[0])
         for node in self._members.keys() - self._entries.keys():  # it has never reported, and is not waited for again
             self._entries[node] = _Entry(Report(source=node, sequence=0), now)

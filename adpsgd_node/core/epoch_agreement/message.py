@@ -1,15 +1,20 @@
-"""Define the messages of an agreement on an epoch's model, and the tree in which the nodes average."""
+"""Define the messages of an agreement on a model, and the tree in which the nodes average."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from adpsgd_node.ids import NodeId
 
 NO_ROUND = 0
 FINAL_ROUND = 1 << 62
-"""Round k is at the end of the run's k-th epoch, from 1. The final round follows the final averaging."""
+"""The final round follows the final averaging. For the numbers of the others, see `round_at`."""
+ROUNDS_AT_POSITION = 4
+MAX_KEPT = 4
+"""Most models that a node keeps for late nodes, and most moving averages."""
+MAX_LISTED = 4 * MAX_KEPT
 
 MAX_CHILDREN = 2
 MAX_SILENT = 8
@@ -21,6 +26,28 @@ CALL_S = HOLD_S + 0.8
 """Time limit of a call to a coordinator."""
 
 
+def round_at(position: int, *, earlier: int = 0, of_average: bool = False) -> int:
+    """Return the number of a round at a position, which is the samples that one machine has trained there.
+
+    A script may use its model and its moving average at one position, in either order, and the numbers must rise.
+
+    earlier: the rounds that the script has had at that position, 0 or 1.
+    """
+    return ROUNDS_AT_POSITION * position + 2 * earlier + of_average
+
+
+def is_of_average(number: int) -> bool:
+    return number % 2 == 1
+
+
+class KeptModel(NamedTuple):
+    """A model that a script has kept, in a file or in memory."""
+
+    round: int
+    steps: int
+    """The run's steps, to which BatchNorm's counters of batches are set with that model."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """Tells a coordinator where a node's script is."""
@@ -30,9 +57,11 @@ class Report:
     """Grows with each change, so that a late report does not replace a newer one. A repeated report keeps it."""
     round: int = NO_ROUND
     """The round in which the node means to take part."""
+    or_later: bool = False
+    """Whether it may as well come to any later round, as nothing shows where its script validates next."""
     schema: bytes = b""
     has_arrived: bool = False
-    """Whether the script has ended the round's pass, and waits."""
+    """Whether the script has come to the round, and waits."""
     patience_s: float = 0.0
     """How much longer an arrived node waits for others."""
     steps: int = 0

@@ -34,15 +34,16 @@ class MembersChanged:
 
 @dataclass(frozen=True, slots=True)
 class PassChanged:
-    """The script has begun the pass of a round. With `NO_ROUND`, it takes part in none, and stops waiting."""
+    """The script trains toward a round; see `Report`. With `NO_ROUND`, it takes part in none, and stops waiting."""
 
     round: int
     schema: bytes = b""
+    or_later: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Arrived:
-    """The script has ended a pass, and waits. `Report` explains the fields."""
+    """The script has come to a round, and waits. `Report` explains the fields."""
 
     round: int
     schema: bytes
@@ -125,10 +126,10 @@ class Participant:
             case MembersChanged(members):
                 self._members = members
                 return self._tell(now) if self._coordinator() != self._told else []
-            case PassChanged(number, schema):
+            case PassChanged(number, schema, or_later):
                 given_up = self._conclude(Outcome.MISSED, now)
                 # A coordinator that was silent gets another chance with each pass, so that the nodes do not stay split.
-                self._change(round=number, schema=schema, has_arrived=False, silent=())
+                self._change(round=number, or_later=or_later, schema=schema, has_arrived=False, silent=())
                 return [*given_up, *self._tell(now)]
             case Arrived():
                 return self._arrive(event, now)

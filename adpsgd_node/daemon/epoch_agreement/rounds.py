@@ -35,6 +35,7 @@ from adpsgd_node.daemon.runtime.driver import Driver
 from adpsgd_node.daemon.runtime.task import Tasks, Watch
 from adpsgd_node.errors import StreamBrokenError, TransportError, UnreachableError, WireError
 from adpsgd_node.ids import Address, NodeId, RunId
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.net.transport import (
     BULK_BYTES,
     Method,
@@ -84,6 +85,7 @@ class Rounds:
         self._participant: Driver[Event, Effect] = Driver(Participant(context.identity), self._execute)
         self._averaging: asyncio.Task[None] | None = None
         self._conclusion: Conclude | None = None
+        self._given: Vector | None = None
         self._changed = Watch()
         self._log = EventLog("agreement")
 
@@ -105,13 +107,13 @@ class Rounds:
         is_sound = member.state is MemberState.ALIVE and not self._context.engine.quarantine_of(member.id)
         return member.phase in HOLDING and is_sound
 
-    def pass_changed(self, number: int, schema: bytes) -> None:
-        """Announce the round of the script's pass. This also ends a round that is under way."""
-        self._participant.post(PassChanged(number, schema))
+    def pass_changed(self, number: int, schema: bytes, *, or_later: bool = False) -> None:
+        """Announce the round toward which the script trains. This also ends a round that is under way."""
+        self._participant.post(PassChanged(number, schema, or_later))
 
-    async def take_part(self, arrived: Arrived) -> Conclude:
-        """Take part in a round. If the nodes agree, `transfer` has their mean."""
-        self._conclusion = None
+    async def take_part(self, arrived: Arrived, given: Vector | None = None) -> Conclude:
+        """Take part in a round. If the nodes agree, `transfer` has their mean. given: see `TreeAverage`."""
+        self._conclusion, self._given = None, given
         self._participant.post(arrived)
         await self._changed.until(lambda: self._conclusion is not None)
         assert self._conclusion is not None, "just awaited"
@@ -119,27 +121,27 @@ class Rounds:
 
     def forget(self) -> None:
         """Free the memory of the last mean, once the children have it, too."""
-        self.transfer = None
+        self.transfer = self._given = None
 
     # What peers ask
 
     async def answer(self, data: bytes) -> bytes:
         """Answer a `PassReport` as the coordinator."""
         request = decode_report(data)
-        self._check(request.run_id, request.report.source)
+        self.check_caller(request.run_id, request.report.source)
         return encode_answer(PassAnswer(await self._coordinate(request.report)))
 
     async def serve(self, stream: Stream) -> None:
         """Average with a child in the tree. The child may have heard of its place a moment before this node."""
         async with broken_after(REQUEST_TIMEOUT_S, "the node that connected sent nothing"):
             request = decode_request(await stream.receive() or b"")
-        self._check(request.run_id, request.source)
+        self.check_caller(request.run_id, request.source)
         await self._changed.until(lambda: self._transfer_of(request.key) is not None, CALL_S)
         if (transfer := self._transfer_of(request.key)) is None:
             raise StreamBrokenError(f"{self._context.identity.name} takes no part in this agreement")
         await transfer.serve(request.source, stream)
 
-    def _check(self, run_id: RunId, source: NodeId) -> None:
+    def check_caller(self, run_id: RunId, source: NodeId) -> None:
         check_caller_name(source.name)
         if run_id != self._context.run_id:
             raise WireError(f"{self._context.identity.name} trains run {self._context.run_id!r}, not {run_id!r}")
@@ -195,7 +197,9 @@ class Rounds:
         assert engine.model_buffer is not None, "a script has arrived"
         assert engine.averager is not None, "a script has arrived"
         try:
-            transfer = TreeAverage(place, average.until, engine.model_buffer, engine.averager, self._context.throttle)
+            transfer = TreeAverage(
+                place, average.until, engine.model_buffer, engine.averager, self._context.throttle, self._given
+            )
             self.transfer = transfer
             self._changed.notify()
             await transfer.run(partial(self._open_parent, place))

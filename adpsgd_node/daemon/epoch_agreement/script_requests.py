@@ -1,19 +1,31 @@
-"""Serve the requests in the model buffer's `AgreementTable`, by which a script gets its epoch's agreed model."""
+"""Serve the requests in the model buffer's `AgreementTable`, by which a script gets an agreed or a kept model."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
+from adpsgd_node.checkpoint.kept_file import AVERAGE_FILE, read_vector, write_vector
 from adpsgd_node.core.epoch_agreement.budget import Allowance
-from adpsgd_node.core.epoch_agreement.message import CALL_S, FINAL_ROUND, NO_ROUND, most_copies_sent
+from adpsgd_node.core.epoch_agreement.message import (
+    CALL_S,
+    FINAL_ROUND,
+    NO_ROUND,
+    ROUNDS_AT_POSITION,
+    KeptModel,
+    is_of_average,
+    most_copies_sent,
+)
 from adpsgd_node.core.epoch_agreement.participant import Arrived, Outcome
+from adpsgd_node.daemon.epoch_agreement.kept_models import KeptModels
 from adpsgd_node.daemon.epoch_agreement.rounds import Rounds
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.frequency import Frequency
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
-from adpsgd_node.daemon.runtime.task import Tasks
+from adpsgd_node.daemon.runtime.task import Tasks, in_thread
+from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.agreement_table import AgreementTable, Refusal, Stage
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
@@ -42,15 +54,14 @@ class RequestsContext:
 class ScriptRequests:
     """Follows the table of one node, through restarts of its script."""
 
-    def __init__(self, rounds: Rounds, context: RequestsContext) -> None:
+    def __init__(self, rounds: Rounds, kept: KeptModels, context: RequestsContext) -> None:
         self._rounds = rounds
+        self._kept = kept
         self._context = context
         self._due = NO_ROUND
         """The round that the coordinator was last told."""
         self._request = 0
         self._serving: asyncio.Task[None] | None = None
-        self._pass_began_at = 0
-        """This node's step at the beginning of the script's pass."""
         self._log = EventLog("agreement")
 
     def follow(self, model_buffer: ModelBuffer) -> None:
@@ -59,9 +70,7 @@ class ScriptRequests:
         request, due = table.request, table.due  # the trainer writes `request` last
         if due != self._due:
             self._due = due
-            self._rounds.pass_changed(due, model_buffer.layout.schema)
-            if due not in (NO_ROUND, FINAL_ROUND):
-                self._pass_began_at = model_buffer.header.step
+            self._rounds.pass_changed(due, model_buffer.layout.schema, or_later=bool(table.or_later))
         if request not in (self._request, table.answered):
             self._stop_serving()
             self._request = request
@@ -75,6 +84,8 @@ class ScriptRequests:
         self._rounds.forget()
         self._request = 0
         if model_buffer is not None:
+            for _ in self._kept.put_back(model_buffer):  # the next script begins with the published model
+                pass
             table = model_buffer.header.agreement
             table.due, table.answered = NO_ROUND, table.request
             self.follow(model_buffer)
@@ -92,9 +103,21 @@ class ScriptRequests:
             case Stage.AVERAGE:
                 await self._average(model_buffer, table)
             case Stage.TAKE:
-                assert self._rounds.transfer is not None, "the trainer asks only after an agreement"
-                await self._rounds.transfer.take()
+                table.is_done = await self._take(model_buffer, lambda: table.request == request)
                 self._rounds.forget()
+            case Stage.LIST:
+                numbers = [
+                    number for model in await self._kept.of_peers(model_buffer.layout.schema) for number in model
+                ]
+                table.kept = type(table.kept)(*numbers)
+            case Stage.FETCH:
+                table.is_done = await self._kept.fetch(KeptModel(table.round, table.kept_steps), model_buffer)
+            case Stage.SHOW:
+                is_free = self._context.may_share_model()
+                table.is_done = is_free and await self._kept.show(table.file.decode(), model_buffer)
+            case Stage.PUT_BACK:
+                for _ in self._kept.put_back(model_buffer):
+                    await asyncio.sleep(0)  # the loop may answer pings
             case Stage.VOTE:
                 await self._follow_votes()
             case Stage.NOTHING:
@@ -102,14 +125,27 @@ class ScriptRequests:
         table.answered = request
         self._context.wake_trainer()
 
+    async def _take(self, model_buffer: ModelBuffer, is_awaited: Callable[[], bool]) -> bool:
+        transfer = self._rounds.transfer
+        assert transfer is not None, "the trainer asks only after an agreement"
+        if not is_of_average(model_buffer.header.agreement.round):
+            return await transfer.take(is_awaited)
+        try:
+            await in_thread(lambda: write_vector(self._average_file(model_buffer), transfer.mean))
+        except OSError:  # checkpoints report a full disk
+            return False
+        return True
+
+    def _average_file(self, model_buffer: ModelBuffer) -> Path:
+        return self._kept.folder(model_buffer.layout.schema) / AVERAGE_FILE
+
     def _estimate(self, model_buffer: ModelBuffer) -> None:
         context, table, members = self._context, model_buffer.header.agreement, self._rounds.members
         elements, copies = model_buffer.layout.elements, most_copies_sent(len(members))
-        steps = model_buffer.header.step - self._pass_began_at
         table.refusal = Refusal.NONE
         if len(members) < 2 or not context.may_share_model():
             table.refusal = Refusal.NOT_NOW
-        elif not context.frequency.reserve_for_agreements(ELEMENT_BYTES * copies, elements, steps):
+        elif not context.frequency.reserve_for_agreements(ELEMENT_BYTES * copies, elements, table.interval_steps):
             table.refusal = Refusal.BYTES
         # The fastest peer shows what this node's own link can do. A peer on a slow link stays out by itself.
         bytes_per_s = max(map(context.engine.bytes_per_s, members), default=0.0)
@@ -125,7 +161,13 @@ class ScriptRequests:
             steps=model_buffer.header.global_steps,
             saved=table.saved,
         )
-        concluded = await self._rounds.take_part(arrived)
+        try:
+            path, elements = self._average_file(model_buffer), model_buffer.layout.elements
+            average = await in_thread(lambda: read_vector(path, elements)) if is_of_average(number) else None
+        except CheckpointError:
+            table.outcome = Outcome.MISSED
+            return
+        concluded = await self._rounds.take_part(arrived, average)
         place, transfer = concluded.place, self._rounds.transfer
         table.outcome, table.waited_s = concluded.outcome, concluded.waited_s
         table.key, table.nodes, table.steps = place.key, place.nodes, place.steps
@@ -139,7 +181,7 @@ class ScriptRequests:
         self._context.metrics.agreement_ended(concluded.outcome, sent_bytes, loop.time() - began)
         self._log.debug(
             f"a round of agreement has ended: {concluded.outcome.name.lower()}",
-            epoch="final" if number == FINAL_ROUND else number - 1,
+            position="final" if number == FINAL_ROUND else number // ROUNDS_AT_POSITION,
             nodes=place.nodes,
             waited_s=concluded.waited_s,
             seconds=loop.time() - began,

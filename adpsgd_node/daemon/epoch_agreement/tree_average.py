@@ -34,9 +34,19 @@ class TreeAverage:
     """One node's part in the transfer of one round."""
 
     def __init__(
-        self, place: Place, until: float, model_buffer: ModelBuffer, averager: ChunkAverager, throttle: Throttle
+        self,
+        place: Place,
+        until: float,
+        model_buffer: ModelBuffer,
+        averager: ChunkAverager,
+        throttle: Throttle,
+        given: Vector | None = None,
     ) -> None:
-        """until: the loop time at which the transfer is broken off. Raises `MemoryError`."""
+        """until: the loop time at which the transfer is broken off. Raises `MemoryError`.
+
+        given: is averaged in place of the node's model.
+        """
+        self._given = given
         self.place = place
         self.model_buffer = model_buffer
         self.sent_bytes = 0
@@ -86,16 +96,25 @@ class TreeAverage:
         self._is_broken = True
         self._changed.notify()
 
-    async def take(self) -> None:
-        """Put the mean in place of the trainer's published model. The node's own buffers stay as they are."""
+    @property
+    def mean(self) -> Vector:
+        """The result, once `run` has returned."""
+        return self._values
+
+    async def take(self, is_awaited: Callable[[], bool]) -> bool:
+        """Put the mean in place of the trainer's published model; return False if the trainer has stopped waiting."""
         for chunk in range(len(self._chunks)):
-            mean = self._part(chunk)
-            if self._averager.own.lie_in(chunk):
-                mean = mean.copy()  # children may still be getting this chunk
-                for place in self._averager.own.places(chunk):
-                    mean[place] = self.model_buffer.live_chunk(chunk)[place]
-            self._averager.replace_published(chunk, mean)
+            if not is_awaited():
+                return False
+            self._averager.show(chunk, self._part(chunk))
             await asyncio.sleep(0)  # the loop may answer pings
+        return True
+
+    def _own(self, chunk: int) -> Vector:
+        if self._given is None:
+            return self._averager.exchanged(chunk, without_own=True)
+        start, stop = self._chunks[chunk]
+        return self._given[start:stop]
 
     def _part(self, chunk: int) -> Vector:
         start, stop = self._chunks[chunk]
@@ -118,7 +137,7 @@ class TreeAverage:
 
     async def _add_own(self) -> None:
         for chunk in range(len(self._chunks)):
-            self._add(None, chunk, self._averager.exchanged(chunk, without_own=True))
+            self._add(None, chunk, self._own(chunk))
             await asyncio.sleep(0)  # the chunk may go on at once
 
     async def _add_child(self, child: NodeId, stream: Stream) -> None:
@@ -160,7 +179,7 @@ class TreeAverage:
         await means.receive_trailer()
 
     def _set_mean(self, chunk: int, mean: Vector) -> None:
-        own = self._averager.exchanged(chunk, without_own=True)
+        own = self._own(chunk)
         with _unchecked():
             difference = mean - own
             self._distance_squared += float(np.dot(difference, difference))

@@ -146,6 +146,14 @@ class ChunkAverager:
         self._model_buffer.replace_published(chunk, values)
         self.outer_momentum.exchanged(chunk, lambda _: None)
 
+    def show(self, chunk: int, values: Vector) -> None:
+        """Like `replace_published`, but leave the buffers that each node keeps to itself as they are."""
+        if self.own.lie_in(chunk):
+            values = values.copy()  # other nodes may still be getting this chunk
+            for place in self.own.places(chunk):
+                values[place] = self._model_buffer.live_chunk(chunk)[place]
+        self.replace_published(chunk, values)
+
     def snapshot(self, index: int, code: ChunkCode, *, without_own: bool = False) -> ChunkBuffer:
         """Encode the chunk's present parameters directly into the memory of a message.
 

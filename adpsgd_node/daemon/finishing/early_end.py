@@ -3,14 +3,13 @@
 A script asks for this with `node.end_run()`. With `vote=True`, which early stopping uses, the request is only a vote:
 the run ends when the scripts of more than half of the nodes that trained it have asked (`count_votes`).
 
-A node that has left does not count, nor does one that has been dead for `LONG_DEAD_S`. But the dead may only be cut
-off, and train on. So if they are the majority, the vote leaves the target alone and stops only the live
-nodes. These write their model as after any script's early exit, and the run stays open.
+A node that has left or is dead does not count, so no script is held for one. But the dead may only be cut off, and
+train on. So unless they are a minority, the vote leaves the target alone and stops only the live nodes. These write
+their model as after any script's early exit, and the run stays open.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -20,11 +19,6 @@ from adpsgd_node.core.run.progress import MAX_PROGRESS_ENTRIES
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.run.run_store import RunStore
 from adpsgd_node.telemetry.log import EventLog
-
-LONG_DEAD_S = 600.0
-"""Time after which a dead node no longer counts in a vote. A machine that reboots is usually back sooner."""
-RECOUNT_S = 10.0
-"""Time between two counts of an open vote, as no event marks that a node has been dead for long."""
 
 
 class EarlyEnd:
@@ -38,20 +32,17 @@ class EarlyEnd:
         self._membership = membership
         self._phase = phase
         self._refresh = refresh
-        self._began = asyncio.get_running_loop().time()
-        """A node of which the membership has no record counts as dead since this time."""
         self._left: set[str] = set()
         """Names of the nodes that have left the run. The membership forgets them after an hour."""
         self._stopping_vote = 0
         """The vote that has stopped this node without ending the run; 0 if there is none."""
         self._voted_revision: int | None = None
         """The revision of the target that votes have brought about. It is kept, as the voters soon leave."""
-        self._recount: asyncio.TimerHandle | None = None
         self._log = EventLog("run")
 
     @property
     def stops_here(self) -> bool:
-        """Whether this node's script must stop, as most nodes are long dead, and the rest have voted to end the run."""
+        """Whether this node's script must stop, as half of the nodes are dead, and the rest vote to end the run."""
         return self._stopping_vote == vote_for_revision(self._run_store.state.target.revision)
 
     @property
@@ -61,11 +52,6 @@ class EarlyEnd:
         if revision and count_votes(self._membership.swim.live(), (), revision - 1).carried:
             self._voted_revision = revision
         return revision == self._voted_revision
-
-    def close(self) -> None:
-        """Stop the timer."""
-        if self._recount is not None:
-            self._recount.cancel()
 
     def ask(self, *, vote: bool) -> None:
         """Handle the request of this node's script to end the run."""
@@ -100,18 +86,16 @@ class EarlyEnd:
                 self._left.discard(member.name)
             elif len(self._left) < MAX_PROGRESS_ENTRIES:
                 self._left.add(member.name)
-        self.close()
         revision = self._run_store.state.target.revision
         vote = vote_for_revision(revision)
         if self._run_store.target_reached or not any(member.votes_end == vote for member in swim.live()):
             return
-        self._recount = asyncio.get_running_loop().call_later(RECOUNT_S, self.end_if_voted)
         count = self._count()
         if not count.carried:
             return
         why = f"the scripts of {count.votes} of {count.nodes} nodes asked to end the run"
         present = count_votes(swim.live(), (), revision).nodes
-        if 2 * present < count_votes(swim.live(), self._trained(), revision).nodes:
+        if 2 * present <= count_votes(swim.live(), self._trained(), revision).nodes:
             self._stop_here(vote, why)
         elif swim.self_member.votes_end == vote:  # the other nodes follow the new target
             self._end(why)
@@ -121,11 +105,10 @@ class EarlyEnd:
         return {entry.node.name for entry in self._membership.swim.progress.of_nodes() if entry.samples} - self._left
 
     def _count(self) -> EndVote:
-        """Count the votes to end the run at its present target, without the nodes that are long dead."""
-        swim, long_ago = self._membership.swim, asyncio.get_running_loop().time() - LONG_DEAD_S
-        live = {member.name for member in swim.live()}
-        recent = (name for name in self._trained() if name in live or (swim.gone_since(name) or self._began) > long_ago)
-        return count_votes(swim.live(), recent, self._run_store.state.target.revision)
+        """Count the votes to end the run at its present target, without the nodes that are dead."""
+        swim = self._membership.swim
+        alive = self._trained() & {member.name for member in swim.live()}
+        return count_votes(swim.live(), alive, self._run_store.state.target.revision)
 
     def _stop_here(self, vote: int, why: str) -> None:
         """Stop this node's script, but leave the run's target, which would spread to the nodes that are cut off."""
@@ -133,8 +116,8 @@ class EarlyEnd:
             return
         self._stopping_vote = vote
         self._log.notice(
-            "this node stops training, and writes the model as trained so far. The run stays open, because most of its "
-            "nodes do not answer, and may still train",
+            "this node stops training, and writes the model as trained so far. The run stays open, because half of its "
+            "nodes or more do not answer, and may still train",
             why=why,
         )
         self._refresh()
@@ -160,7 +143,7 @@ class EndVote:
 
     votes: int
     nodes: int
-    """Number of nodes that count, including restarting ones and those that have died lately."""
+    """Number of nodes that count, including those that restart their scripts."""
 
     @property
     def carried(self) -> bool:

@@ -142,6 +142,7 @@ class TrainerHost:
             node.session.engine.set_model_buffer(model_buffer, attach.own)
         model_buffer.header.command = Command.RUN
         model_buffer.header.agreement.stops_early = 0
+        model_buffer.header.agreement.was_left = node.run.left_open
         node.metrics.trainer_started(restarted=False)  # a script that has started this daemon is first seen here
         node.run.mostly_embeddings = attach.mostly_embeddings
         node.run.measure(attach.dataset_size)

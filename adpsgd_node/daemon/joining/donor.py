@@ -123,6 +123,8 @@ class Donor:
         `offered` returns what this node can send at the moment. `throttle` limits all that this node sends, and applies
         in addition to the budget.
         """
+        self.kept_file: Callable[[bytes, int], Path | None] = lambda *_: None
+        """Returns the file of a model that the script has kept, by its schema and its round."""
         self.take_best: Callable[[NodeId, Best], Awaitable[tuple[Handover, str]]] | None = None
         """Answers a leaving node that hands over its best model; see `BestHandover.take`."""
         self._identity = identity
@@ -207,7 +209,13 @@ class Donor:
     async def fetch(self, stream: Stream) -> None:
         """Answer a `FetchRequest`: send the requested data within the shared byte budget, or else a refusal."""
         request = await _request(stream)
-        give = self._give_best if request.best else self._give_tensors if request.tensors else self._give_range
+        give = (
+            self._give_best
+            if request.best or request.kept
+            else self._give_tensors
+            if request.tensors
+            else self._give_range
+        )
         give, answer = self._give_moments if request.moments else give, ChunkStream(stream)
         if (refusal := await give(answer, request, self._offered_model())) is not None:
             await answer.send(encode_fetch(refusal))
@@ -238,7 +246,10 @@ class Donor:
 
     async def _give_best(self, answer: ChunkStream, request: FetchRequest, offered: OfferedModel) -> FetchHeader | None:
         """Send the file with the model of one evaluation, to `MAX_FETCHES` nodes at once; or return a refusal."""
-        path = await in_thread(lambda: self._file_of(request.best, offered.best))
+        if request.kept:
+            path = await in_thread(lambda: self.kept_file(request.schema, request.kept))
+        else:
+            path = await in_thread(lambda: self._file_of(request.best, offered.best))
         if (refusal := self._refusal(request, offered.model_buffer)) is not None:
             return FetchHeader(refusal=refusal)
         if path is None:

@@ -121,6 +121,9 @@ class Conclusion:
             # the run goes on: leaving shares and saves the work done here
             self._stop.request(0.0, "the script has ended")
             await self._leave()
+        if is_in_place and node.run_store.ended_early and node.training.loss_non_finite_since:
+            self.why = "the script has left its loop with a loss that is not finite, so the run is unfinished"
+            return TrainerError.exit_code
         return 0 if is_in_place else self._stop.exit_code or self._end_without_model()
 
     def _end_without_model(self) -> int:

@@ -35,14 +35,30 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
         included = " with those of the script's checkpoint" * bool(progress.of(SCRIPT_CHECKPOINT).samples)
         trained = f"the nodes have trained {totals.samples} {node.run_store.progress().counted}{included}"
         model = f"{trained}, {more:.0%} more than one machine would; {model}"
-    if node.run_store.ended_early:
+    if have_left_together(node):
+        model = (
+            f"the scripts have left their loops at {node.run_store.progress()}; {model}. The same command runs the "
+            "script again, which trains on unless it leaves at the same place"
+        )
+    elif node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"
-    model += f". {how_to_load(path)}. {next_step(command, finished=not node.run_store.ended_early, failed=False)}"
+    is_finished = have_left_together(node) or not node.run_store.ended_early
+    model += f". {how_to_load(path)}. {next_step(command, finished=is_finished, failed=False)}"
     log = EventLog("app", max_length=MAX_END_LENGTH)
     if faults := _faults(node, progress, sharing):
         log.warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
         log.notice(f"training is finished; {model}")
+
+
+def have_left_together(node: DaemonNode) -> bool:
+    """Return whether unchanged scripts have ended their training before its planned length, as by early stopping.
+
+    That is no fault, unless the user has given the run a target, the loss is not finite, or a remark names a cause.
+    """
+    model_buffer = node.training.model_buffer
+    has_cause = node.training.loss_non_finite_since or (model_buffer is not None and model_buffer.header.remarks)
+    return node.run_store.ended_early and node.config.trainer.auto and node.run.wanted is None and not has_cause
 
 
 def _how_to_continue(node: DaemonNode) -> str:
@@ -75,7 +91,9 @@ def _faults(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing)
     far = (
         f"the run has trained {totals.samples} samples, {totals.samples / (target or 1):.0%} of its target of {target}"
     )
-    if falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
+    if have_left_together(node):
+        pass
+    elif falls_short(totals.samples + slack, target, 0) or node.run_store.ended_early:
         # A remark names another cause, such as a new optimizer that has taken over within the loop.
         has_remark = header is not None and header.remarks
         faults.append(far if has_remark else f"{far}, because the scripts have left their training loops early")

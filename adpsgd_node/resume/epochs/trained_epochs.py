@@ -97,6 +97,17 @@ class TrainedEpochs:
             with self._reading(self._open):
                 self._model = self._host.model_digest()
 
+    @contextlib.contextmanager
+    def replacing_weights(self) -> Iterator[None]:
+        """Enclose a change of the model that is the node's, and so does not count as one by the script."""
+        is_unchanged = False
+        if self._open is not None:
+            with self._reading(self._open):
+                is_unchanged = self._model == self._host.model_digest()
+        yield
+        if is_unchanged:
+            self.pass_ended()
+
     def epoch_ended(self, obstacle: str = "") -> None:
         """Compare the setup with that at the epoch's first batch, unless there is an obstacle anyway."""
         epoch, before, self._setup = self._open, self._setup, None

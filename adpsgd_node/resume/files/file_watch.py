@@ -122,6 +122,8 @@ class FileWatch:
             return
         source, target = _named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd"))
         files = self.files
+        if files is not None and source in files.withdrawn.files and not os.path.lexists(source):
+            self._report(lambda: files.withdrawn.bring_back(source))  # as when the script rotates its checkpoints
         is_onto_folder = source != target and _is_folder(source) and _is_folder(target)
         is_again = files and is_onto_folder and files.is_protected_folder(target)
         if files and is_again and all(path in files.protected or _is_folder(path) for path in _paths_at(target)):

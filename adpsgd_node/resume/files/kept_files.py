@@ -113,6 +113,7 @@ class KeptFiles:
         self._results: set[str] = set()
         """What the script has created while it repeated its own epochs, except for logs."""
         self._recent: set[str] = set()
+        self._written: dict[str, None] = {}
         self._drafts: set[str] = set()
         self._maps: dict[str, object] = {}
         """The files that were mapped at the join, until their state changes. Data sets are mapped for writing, too."""
@@ -168,6 +169,8 @@ class KeptFiles:
                 if writes:
                     self._add(path)
                     self._note_writer(path, change, source)
+            if self.has_joined and writes and change is not Change.APPEND and len(self._written) < MAX_FILES:
+                self._written[path] = None
             if self.has_joined and len(self.changed) < MAX_FILES:
                 self.changed[path] = None
                 self.on_change(change)
@@ -340,6 +343,18 @@ class KeptFiles:
         with self._lock:
             changed, self.changed = self.changed, {}
         return list(changed)
+
+    def take_written(self) -> list[str]:
+        """Return the files that the script has written anew, or renamed, since the last call."""
+        with self._lock:
+            written, self._written = self._written, {}
+        return list(written)
+
+    def withdraw(self, paths: Iterable[str]) -> None:
+        """Remove files that the script has just created, in a way that does not fail its later calls."""
+        for path in paths:
+            with contextlib.suppress(OSError):  # the script has removed that file itself
+                self.withdrawn.remove(path)
 
     @property
     def has_recent(self) -> bool:

@@ -42,6 +42,7 @@ from adpsgd_node.trainer.checkpoint.state_file import storage_bytes
 from adpsgd_node.trainer.checkpoint.user_state import MAX_DEPTH, UserState, from_plain, load_all, plain_dict, to_plain
 from adpsgd_node.trainer.device.reader import is_paged
 from adpsgd_node.trainer.model.averages import MovingAverages
+from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.randomness import random_states, set_random_states
@@ -73,6 +74,7 @@ def capture(
     lent: bool = False,
     take_sharded: Take | None = None,
     averages: MovingAverages | None = None,
+    called: CalledModules | None = None,
 ) -> dict[str, Any]:
     """Copy the state that training resumes from: optimizers, random numbers, the script's objects and local buffers.
 
@@ -85,7 +87,7 @@ def capture(
     lent: return the optimizers' own host tensors instead of copies. Use it only if no step follows before the state is
         written.
     take_sharded: copies tensors that `fully_shard` has sharded among the ranks.
-    averages: the script's moving averages of the weights.
+    averages: the script's moving averages of the weights. called: the other modules that its training calls.
     """
     take = partial(_take, late, lent, take_sharded or _refuse)
     return {
@@ -97,6 +99,7 @@ def capture(
         "buffers": {} if frozen is None else frozen.buffers(),
         "reshaped": [] if frozen is None else frozen.reshaped(),
         "averages": {} if averages is None else averages.capture(take),
+        "called": {} if called is None else called.capture(),
     }
 
 
@@ -120,6 +123,7 @@ def restore(
     common: Mapping[str, Any] | None = None,
     *,
     averages: MovingAverages | None = None,
+    called: CalledModules | None = None,
 ) -> bool:
     """Load a saved state into the script's optimizers and other objects; return whether the optimizers resume from it.
 
@@ -134,7 +138,7 @@ def restore(
         after the checkpoint, because these steps have already used those random numbers.
     common: a result of `saved_objects`, possibly from another node, to load instead of that part of the file. The file
         then provides only random numbers and local buffers, and may be missing.
-    averages: gets the script's moving averages of the weights.
+    averages, called: get the script's moving averages of the weights, and the buffers of its other modules.
     """
     mapped: list[weakref.ref[torch.Tensor]] = []
 
@@ -150,7 +154,7 @@ def restore(
         return _read(path)
 
     source = path if common is None else "the newest checkpoint of the nodes"
-    resumes = _load(read, source, optimizers, user, frozen, keep_random, averages)
+    resumes = _load(read, source, optimizers, user, frozen, keep_random, averages, called)
     # What stays on the host, such as Adam's counters, would keep the file mapped, and on the disk after it is deleted.
     for reference in mapped:
         if (tensor := reference()) is not None:
@@ -174,6 +178,7 @@ def _load(
     frozen: FrozenSaver | None,
     keep_random: Callable[[Mapping[str, Any]], None],
     averages: MovingAverages | None,
+    called: CalledModules | None,
 ) -> bool:
     """Load the state that `read` returns, as `restore` describes. source: its name in warnings."""
     remarks: Sequence[str] = ()
@@ -202,6 +207,8 @@ def _load(
             frozen.load_buffers(stored.get("buffers", {}), stored.get("reshaped", ()))
         if averages is not None:
             averages.restore(stored.get("averages"))
+        if called is not None:
+            called.restore(stored.get("called"))
     except (TrainerError, *_UNREADABLE) as error:
         misfit = str(error).partition("\n")[0] or type(error).__name__
         remarks = ()
@@ -276,7 +283,9 @@ def resume(
     note_given(optimizers, user.objects, resumed=by_script or from_save)
     positions = [getattr(one, "last_epoch", None) for one in user.objects]
     averages = training.copies.averages
-    if not (path or common) or not restore(path, optimizers, user, frozen, kept.append, common, averages=averages):
+    if not (path or common) or not restore(
+        path, optimizers, user, frozen, kept.append, common, averages=averages, called=training.called
+    ):
         return Restored(by_script=by_script, random=next(iter(kept), None))
     objects = [one for one, was in zip(user.objects, positions, strict=True) if was is None or one.last_epoch != was]
     return Restored(by_script=by_script, rates=rates, objects=objects, random=next(iter(kept), None))

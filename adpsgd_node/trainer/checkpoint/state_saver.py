@@ -39,6 +39,7 @@ from adpsgd_node.trainer.checkpoint.state_file import write_state
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, TensorReader
 from adpsgd_node.trainer.model.averages import MovingAverages
+from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 
 COPY_ERRORS = (TrainerError, RuntimeError, MemoryError, OSError)
@@ -70,6 +71,7 @@ class StateSaver:
         last_stop: LeavingCallbacks | None = None,
         reader: TensorReader | None = None,
         averages: MovingAverages | None = None,
+        called: CalledModules | None = None,
     ) -> None:
         """Save to `folder`. If `folder` is empty, requests are answered, but nothing is written.
 
@@ -78,7 +80,7 @@ class StateSaver:
         user: the script's own objects with a state, such as schedulers.
         last_stop: what to do once the node leaves; if None, steps go on while the last state is written.
         reader: reads tensors that are on a device.
-        averages: the script's moving averages of the weights.
+        averages: the script's moving averages of the weights. called: the other modules that its training calls.
         """
         self.defers_last: Callable[[], bool] = bool
         """Returns whether the last state of a node that leaves is to wait for the end of the loop's round."""
@@ -101,7 +103,7 @@ class StateSaver:
         self._step_event = step_event
         self._frozen = frozen
         self._user, self._has_objects = user, bool(user)
-        self._averages = averages
+        self._averages, self._called = averages, called
         self._final_stop = last_stop
         self._stop_checked = self._checks_stop = False
         """`_stop_checked`: whether the loop has checked if it should stop since the last step. `_checks_stop`: whether
@@ -265,7 +267,9 @@ class StateSaver:
 
     def _capture_state(self, late: list[torch.Tensor], *, lent: bool) -> dict[str, Any]:
         """Copy the state. Raises `TrainerError`, or what the device raises."""
-        return capture(self._optimizers, self._user, self._frozen, late, lent=lent, averages=self._averages)
+        return capture(
+            self._optimizers, self._user, self._frozen, late, lent=lent, averages=self._averages, called=self._called
+        )
 
     def _write(
         self,

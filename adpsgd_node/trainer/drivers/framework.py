@@ -20,6 +20,7 @@ class TrainerDriver(BaseDriver):
         self.epoch = epoch
         self.rounds = 0
         """The rounds of optimizer steps that have ended, dry ones included."""
+        self.read_position: Callable[[], int] = lambda: 0
         self._length: Callable[[], int] | None = None
 
     def start(self, shown: int, *, jumps: bool) -> None:
@@ -34,6 +35,9 @@ class TrainerDriver(BaseDriver):
         count, self.target_is_open = self.loop.host.target_steps, True
         self._length = self.loop.in_samples(count, reference=True) if count else samples
         self.update_target()
+
+    def position(self) -> int:
+        return self.read_position()
 
     def after_step(self) -> None:
         self.rounds += 1

@@ -31,6 +31,9 @@ MAX_KNOWN_BACKWARDS = 64
 LONG_GRAPH = 256
 """Only a graph with more nodes is remembered so, as searching it in each dry iteration would take long."""
 
+MAX_MODULES = 256
+"""Most modules of which `on_new_module` is told. A script may create a new one in each iteration."""
+
 _BACKWARD_OPTIONS = ("grad_tensors", "retain_graph", "create_graph", "grad_variables", "inputs")
 
 
@@ -47,6 +50,11 @@ class Listener(Protocol):
 
     def step_was_skipped(self) -> None:
         """Note that a `GradScaler` has skipped a step, as its gradients were not finite."""
+
+
+class UseListener(Protocol):
+    def __call__(self, site: Site, module: nn.Module, *, copies: bool) -> None:
+        """Note that the script is about to validate a module between two iterations, or to take its weights."""
 
 
 class Iterations:
@@ -75,6 +83,10 @@ class Iterations:
         """Is told of each iteration whether it is dry."""
         self.watch_calls: Callable[[Call], None] | None = None
         """Gets each outermost call of a module with gradients, before that is computed or repeated."""
+        self.on_use: UseListener | None = None
+        self.on_new_module: Callable[[nn.Module], None] | None = None
+        """Gets each module before its first outermost call in an iteration."""
+        self._called: set[object] = set()
         self.calls: Calls
         self._model: nn.Module
         self._generators: Generators
@@ -126,7 +138,8 @@ class Iterations:
         self._stand_ins.free()
         self._leaf_gradients.free()
         self.backward_weight = 1.0
-        self.watch_first_calls = self.watch_calls = self.on_begin = None
+        self.watch_first_calls = self.watch_calls = self.on_begin = self.on_use = self.on_new_module = None
+        self._called = set()
         self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
         self._has_real_backward = self._has_dry_backward = self._has_stepped = self._has_stray_backward = False
         self._sites, self._plain_backwards, self._norms = [], set(), {}
@@ -169,6 +182,11 @@ class Iterations:
             self._watch_losses(is_on=True)
 
     @property
+    def is_real(self) -> bool:
+        """Whether an iteration has begun that is computed."""
+        return self._is_open and not self.is_dry
+
+    @property
     def repeats_draws(self) -> bool:
         """Whether the random numbers of the present iteration repeat earlier ones, or may be repeated."""
         return self.is_dry or self._remembers
@@ -208,8 +226,9 @@ class Iterations:
             return call.function(*call.given, **call.named)
         has_gradients = torch.is_grad_enabled()
         site = (*site, has_gradients)
-        if call.module is not None and not (has_gradients and call.module.training):
-            self.evaluations += 1
+        is_evaluation = call.module is not None and not (has_gradients and call.module.training)
+        self.evaluations += is_evaluation
+        may_be_use = self.awaits_call
         if has_gradients and call.module is not None:
             if self.awaits_call:
                 self.awaits_call = False
@@ -221,6 +240,12 @@ class Iterations:
                 self._sites.append(site)
             if self.watch_calls is not None:
                 self.watch_calls(call)
+        if may_be_use and (is_evaluation or not self._is_open) and call.module is not None:
+            self._tell_use(site[1:], call.module, copies=False)
+            if not self.is_on:
+                return call.function(*call.given, **call.named)
+        if self._is_open and site[0] not in self._called and call.module is not None:
+            self._note_module(site[0], call.module)
         calls, self.is_passing = self.calls, True
         if self._watches_losses:
             self._watch_losses(is_on=False)
@@ -236,6 +261,24 @@ class Iterations:
             self.is_passing = not self.is_on
             if calls.has_large_output and self.is_on and (self.is_dry or self._remembers):
                 self._watch_losses(is_on=True)
+
+    def weights_are_taken(self, site: Site, module: nn.Module) -> None:
+        """Note that the script asks for a module's `state_dict`, or copies or pickles the module."""
+        if self.awaits_call and threading.get_ident() == self._thread:
+            self._tell_use(site[1:], module, copies=True)
+
+    def _tell_use(self, site: Site, module: nn.Module, *, copies: bool) -> None:
+        if self.on_use is not None:
+            self.is_passing = True
+            try:
+                self.on_use(site, module, copies=copies)
+            finally:
+                self.is_passing = not self.is_on
+
+    def _note_module(self, key: object, module: nn.Module) -> None:
+        if self.on_new_module is not None and len(self._called) < MAX_MODULES:
+            self._called.add(key)
+            self.on_new_module(module)
 
     def compiled_call(self, site: Site, function: Callable[..., Any], given: Any, named: Any, name: str) -> Any:
         """Compute or repeat the call of a compiled function, which may call any part of the model."""

@@ -35,6 +35,8 @@ disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dyn
 def install() -> None:
     """Patch torch, once. Before `ITERATIONS.start`, each patch only passes its call on."""
     _patch_modules()
+    _patch_taking("state_dict")
+    _patch_taking("__getstate__")
     _patch_compile()
     _patch_autograd()
     _patch_scaler()
@@ -72,6 +74,21 @@ def _patch_modules() -> None:
             return self._call_impl(*given, **named)  # type: ignore[no-untyped-call]
         site = (*_site_of(self), self.training)
         return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
+
+
+def _patch_taking(name: str) -> None:
+    """Report a method by which a script takes a module's weights. pickle and `deepcopy` call `__getstate__`."""
+    take = getattr(nn.Module, name)
+
+    @Patch.MODEL_USES.over(nn.Module, name)
+    @_not_traced
+    def taken(self: nn.Module, /, *given: Any, **named: Any) -> Any:
+        if ITERATIONS.is_passing or is_dynamo_compiling():
+            return take(self, *given, **named)
+        if not str(sys._getframe(1).f_globals.get("__name__")).startswith("adpsgd_node."):
+            ITERATIONS.weights_are_taken(_site_of(self), self)
+        with ITERATIONS.passing():
+            return take(self, *given, **named)
 
 
 def _patch_compile() -> None:

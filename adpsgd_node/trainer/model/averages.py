@@ -8,7 +8,7 @@ restarts it when the node takes over another node's model. A twin that does anyt
 A script that makes all its iterations misses no update, so its averages are only saved, restarted, and updated with the
 final model.
 
-Each node has its own averages: they are not exchanged.
+Each node has its own averages. The nodes agree on one only where their scripts validate it (`model_uses.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.trainer.device.readback import Readback
 from adpsgd_node.trainer.model.decay import COPY_RATE, MissingUpdates, Position, Values, fitted_rate, is_update
-from adpsgd_node.trainer.model.twins import Twin, TwinSearch
+from adpsgd_node.trainer.model.twins import Twin, TwinSearch, is_weight
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import own_instances
 from adpsgd_node.trainer.tensors.sharded import is_sharded, local_part
@@ -141,6 +141,19 @@ class MovingAverages:
         """Return the names of the twins that the script has been seen to move toward the weights."""
         return {name for name, watched in self._watched.items() if watched.updates}
 
+    def counterparts_in(self, module: nn.Module, *, is_proven: bool) -> dict[int, torch.Tensor]:
+        """Return the tensors of the average that a module has, by the `id` of the model's; nothing if it has none.
+
+        is_proven: whether the script must have been seen to move that twin a part of the way toward the weights.
+        """
+        for watched in self._watched.values():
+            twin = watched.twin
+            if twin.in_model or (is_proven and not watched.is_average) or any(map(is_sharded, twin.weights)):
+                continue
+            if not twin.addresses().isdisjoint(one.data_ptr() for one in module.parameters() if is_weight(one)):
+                return dict(zip(map(id, twin.weights), twin.tensors(), strict=False))
+        return {}
+
     def coordinates(self, name: str) -> list[list[float]]:
         """Return some present values of a twin; none if it is gone. Waits for the device."""
         return self._watched[name].coordinates() if name in self._watched else []
@@ -249,6 +262,10 @@ class _Watched:
             first = self._last = self._under_way.pop()[1]()
             self.lag = _distance(first)
             self._from_zero = not first.own.any()
+
+    @property
+    def is_average(self) -> bool:
+        return self._rate > 0
 
     def took_model(self, *, at_join: bool) -> None:
         """Mark the twin as outdated, unless it is restored, by a checkpoint or by the script, or is in the model."""

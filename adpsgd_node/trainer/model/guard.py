@@ -86,6 +86,10 @@ class ModelGuard:
         """Return whether `model` has a parameter of the joined model."""
         return any(id(parameter) in self._names for parameter in model.parameters())
 
+    def shares_trained(self, module: nn.Module) -> bool:
+        """Return whether a module has a trained parameter of the joined model, as a wrapper of that model has."""
+        return not self._trained.isdisjoint(map(id, module.parameters()))
+
     def check(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise `ModelError` if the step that this optimizer is about to make would not reach the other nodes."""
         if self._changed:

@@ -145,7 +145,14 @@ class ShardedStateSaver(StateSaver):
             self._parts = Parts(self._folder, self._served)
         take = None if self._parts is None else self._parts.take
         return capture(
-            self._optimizers, self._user, self._frozen, late, lent=lent, take_sharded=take, averages=self._averages
+            self._optimizers,
+            self._user,
+            self._frozen,
+            late,
+            lent=lent,
+            take_sharded=take,
+            averages=self._averages,
+            called=self._called,
         )
 
     def _write(

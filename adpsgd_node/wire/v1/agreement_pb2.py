@@ -17,7 +17,7 @@ from adpsgd_node.wire.v1 import membership_pb2 as adpsgd__node_dot_wire_dot_v1_d
 from adpsgd_node.wire.v1 import model_pb2 as adpsgd__node_dot_wire_dot_v1_dot_model__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#adpsgd_node/wire/v1/agreement.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\x1a\x1f\x61\x64psgd_node/wire/v1/model.proto\"\xf2\x01\n\nPassReport\x12\x10\n\x08protocol\x18\x14 \x01(\r\x12\x0e\n\x06run_id\x18\x15 \x01(\t\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x0e\n\x06schema\x18\x05 \x01(\x0c\x12\x13\n\x0bhas_arrived\x18\x06 \x01(\x08\x12\x12\n\npatience_s\x18\x07 \x01(\x01\x12\r\n\x05steps\x18\x08 \x01(\x04\x12\r\n\x05saved\x18\t \x01(\x06\x12!\n\x06silent\x18\n \x03(\x0b\x32\x11.adpsgd.v1.MemberJ\x04\x08\x01\x10\x02\"\x99\x01\n\tTreePlace\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\r\n\x05nodes\x18\x02 \x01(\r\x12!\n\x06parent\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12#\n\x08\x63hildren\x18\x04 \x03(\x0b\x32\x11.adpsgd.v1.Member\x12\r\n\x05steps\x18\x05 \x01(\x04\x12\x19\n\x11saved_differently\x18\x06 \x01(\t\"1\n\nPassAnswer\x12#\n\x05place\x18\x01 \x01(\x0b\x32\x14.adpsgd.v1.TreePlace\"P\n\x0e\x41verageRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0b\n\x03key\x18\x03 \x01(\x06\"\x99\x01\n\x0c\x41verageFrame\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x19.adpsgd.v1.AverageRequestH\x00\x12&\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.adpsgd.v1.FetchChunkH\x00\x12*\n\x07trailer\x18\x04 \x01(\x0b\x32\x17.adpsgd.v1.FetchTrailerH\x00\x42\x07\n\x05\x66rame2\x84\x01\n\tAgreement\x12\x36\n\x06Report\x12\x15.adpsgd.v1.PassReport\x1a\x15.adpsgd.v1.PassAnswer\x12?\n\x07\x41verage\x12\x17.adpsgd.v1.AverageFrame\x1a\x17.adpsgd.v1.AverageFrame(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#adpsgd_node/wire/v1/agreement.proto\x12\tadpsgd.v1\x1a$adpsgd_node/wire/v1/membership.proto\x1a\x1f\x61\x64psgd_node/wire/v1/model.proto\"\x84\x02\n\nPassReport\x12\x10\n\x08protocol\x18\x14 \x01(\r\x12\x0e\n\x06run_id\x18\x15 \x01(\t\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x10\n\x08or_later\x18\x0b \x01(\x08\x12\x0e\n\x06schema\x18\x05 \x01(\x0c\x12\x13\n\x0bhas_arrived\x18\x06 \x01(\x08\x12\x12\n\npatience_s\x18\x07 \x01(\x01\x12\r\n\x05steps\x18\x08 \x01(\x04\x12\r\n\x05saved\x18\t \x01(\x06\x12!\n\x06silent\x18\n \x03(\x0b\x32\x11.adpsgd.v1.MemberJ\x04\x08\x01\x10\x02\"\x99\x01\n\tTreePlace\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\r\n\x05nodes\x18\x02 \x01(\r\x12!\n\x06parent\x18\x03 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12#\n\x08\x63hildren\x18\x04 \x03(\x0b\x32\x11.adpsgd.v1.Member\x12\r\n\x05steps\x18\x05 \x01(\x04\x12\x19\n\x11saved_differently\x18\x06 \x01(\t\"1\n\nPassAnswer\x12#\n\x05place\x18\x01 \x01(\x0b\x32\x14.adpsgd.v1.TreePlace\"P\n\x0e\x41verageRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0b\n\x03key\x18\x03 \x01(\x06\"\x99\x01\n\x0c\x41verageFrame\x12,\n\x07request\x18\x01 \x01(\x0b\x32\x19.adpsgd.v1.AverageRequestH\x00\x12&\n\x05\x63hunk\x18\x03 \x01(\x0b\x32\x15.adpsgd.v1.FetchChunkH\x00\x12*\n\x07trailer\x18\x04 \x01(\x0b\x32\x17.adpsgd.v1.FetchTrailerH\x00\x42\x07\n\x05\x66rame\"P\n\x0bKeptRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\t\x12!\n\x06source\x18\x02 \x01(\x0b\x32\x11.adpsgd.v1.Member\x12\x0e\n\x06schema\x18\x03 \x01(\x0c\")\n\tKeptModel\x12\r\n\x05round\x18\x01 \x01(\x04\x12\r\n\x05steps\x18\x02 \x01(\x04\"2\n\nKeptAnswer\x12$\n\x06models\x18\x01 \x03(\x0b\x32\x14.adpsgd.v1.KeptModel2\xbb\x01\n\tAgreement\x12\x35\n\x04Kept\x12\x16.adpsgd.v1.KeptRequest\x1a\x15.adpsgd.v1.KeptAnswer\x12\x36\n\x06Report\x12\x15.adpsgd.v1.PassReport\x1a\x15.adpsgd.v1.PassAnswer\x12?\n\x07\x41verage\x12\x17.adpsgd.v1.AverageFrame\x1a\x17.adpsgd.v1.AverageFrame(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -25,15 +25,21 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'adpsgd_node.wire.v1.agreeme
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PASSREPORT']._serialized_start=122
-  _globals['_PASSREPORT']._serialized_end=364
-  _globals['_TREEPLACE']._serialized_start=367
-  _globals['_TREEPLACE']._serialized_end=520
-  _globals['_PASSANSWER']._serialized_start=522
-  _globals['_PASSANSWER']._serialized_end=571
-  _globals['_AVERAGEREQUEST']._serialized_start=573
-  _globals['_AVERAGEREQUEST']._serialized_end=653
-  _globals['_AVERAGEFRAME']._serialized_start=656
-  _globals['_AVERAGEFRAME']._serialized_end=809
-  _globals['_AGREEMENT']._serialized_start=812
-  _globals['_AGREEMENT']._serialized_end=944
+  _globals['_PASSREPORT']._serialized_end=382
+  _globals['_TREEPLACE']._serialized_start=385
+  _globals['_TREEPLACE']._serialized_end=538
+  _globals['_PASSANSWER']._serialized_start=540
+  _globals['_PASSANSWER']._serialized_end=589
+  _globals['_AVERAGEREQUEST']._serialized_start=591
+  _globals['_AVERAGEREQUEST']._serialized_end=671
+  _globals['_AVERAGEFRAME']._serialized_start=674
+  _globals['_AVERAGEFRAME']._serialized_end=827
+  _globals['_KEPTREQUEST']._serialized_start=829
+  _globals['_KEPTREQUEST']._serialized_end=909
+  _globals['_KEPTMODEL']._serialized_start=911
+  _globals['_KEPTMODEL']._serialized_end=952
+  _globals['_KEPTANSWER']._serialized_start=954
+  _globals['_KEPTANSWER']._serialized_end=1004
+  _globals['_AGREEMENT']._serialized_start=1007
+  _globals['_AGREEMENT']._serialized_end=1194
 # @@protoc_insertion_point(module_scope)

@@ -157,7 +157,7 @@ class OfferResponse(_message.Message):
     def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ..., data_sums: _Optional[_Union[DataSums, _Mapping]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments")
+    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments", "kept")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +167,7 @@ class FetchRequest(_message.Message):
     BEST_FIELD_NUMBER: _ClassVar[int]
     FIRST_PART_FIELD_NUMBER: _ClassVar[int]
     MOMENTS_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -176,7 +177,8 @@ class FetchRequest(_message.Message):
     best: int
     first_part: int
     moments: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ..., moments: bool = ...) -> None: ...
+    kept: int
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ..., moments: bool = ..., kept: _Optional[int] = ...) -> None: ...
 
 class FetchHeader(_message.Message):
     __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale", "first_part", "tensors")

@@ -12,7 +12,7 @@ from adpsgd_node.core.membership.event import EndVoted
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.core.run.run_state import RunState, Target
-from adpsgd_node.daemon.finishing.early_end import LONG_DEAD_S, RECOUNT_S, EarlyEnd, vote_for_revision
+from adpsgd_node.daemon.finishing.early_end import EarlyEnd, vote_for_revision
 from adpsgd_node.ids import Address, NodeId
 from support.virtual_clock import in_virtual_time
 
@@ -100,18 +100,12 @@ async def test_a_node_that_has_left_and_is_back_counts_again() -> None:
 
 @pytest.mark.parametrize("ever_seen", [True, False])
 @in_virtual_time
-async def test_the_survivor_of_two_ends_the_run_once_the_other_is_long_dead(ever_seen: bool) -> None:
+async def test_the_survivor_of_two_stops_at_once_and_leaves_the_run_open(ever_seen: bool) -> None:
     group = Group()
-    if ever_seen:
-        await asyncio.sleep(2 * LONG_DEAD_S)
-        group.change("b", state=MemberState.DEAD)
-    else:
-        group.forget("b")
+    group.change("b", state=MemberState.DEAD) if ever_seen else group.forget("b")
     group.end.ask(vote=True)
-    await asyncio.sleep(LONG_DEAD_S - RECOUNT_S)
-    assert not group.ended, "b may be rebooting"
-    await asyncio.sleep(3 * RECOUNT_S)
-    assert group.ended
+    assert group.end.stops_here
+    assert not group.ended, "b may only be cut off"
 
 
 @pytest.mark.parametrize("voters", ["ab", "bc"])
@@ -120,10 +114,8 @@ async def test_a_minority_that_is_cut_off_stops_but_leaves_the_runs_target(voter
     group = Group("abcdefg")
     group.change(voters, votes_end=VOTE)
     for name in "defg":
+        assert not group.end.stops_here
         group.change(name, state=MemberState.DEAD)
-        await asyncio.sleep(3 * RECOUNT_S)  # so they also become long dead one by one
-    assert not group.end.stops_here
-    await asyncio.sleep(LONG_DEAD_S)
     assert group.end.stops_here
     assert group.state.target == Target(1, FAR)
     group.state = group.state.with_target(2 * FAR)
@@ -135,7 +127,6 @@ async def test_most_nodes_of_the_larger_part_end_the_run() -> None:
     group = Group("abcde")
     group.change("de", state=MemberState.DEAD)
     group.end.ask(vote=True)
-    await asyncio.sleep(2 * LONG_DEAD_S)
     assert not group.ended
     assert not group.end.stops_here
     group.change("b", votes_end=VOTE)

@@ -1,0 +1,64 @@
+"""Store the models that a script has kept, each as the exchanged tensors in one float32 vector of numpy's format.
+
+    script-state/kept-models/SCHEMA/ROUND-STEPS.npy
+
+The script writes these files, and the daemon sends them to nodes that have missed their validations.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from adpsgd_node.core.epoch_agreement.message import KeptModel
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.system.file_sync import write_atomically
+
+KEPT_MODELS_FOLDER = "kept-models"
+MAX_HEADER_BYTES = 1024
+"""Most bytes of a file before its values."""
+
+INITIAL_FILE, FETCHED_FILE, AVERAGE_FILE = "initial.npy", "fetched.npy", "average.npy"
+"""The files by which script and daemon pass each other a vector: the script's initial weights, a peer's kept model,
+and a moving average on which the nodes agree."""
+
+_NAME = re.compile(r"(\d{1,19})-(\d{1,19})\.npy")
+
+
+def kept_folder(script_folder: Path, schema: bytes) -> Path:
+    """Return the folder for the models of one schema. An edit of the script may change the schema."""
+    return script_folder / KEPT_MODELS_FOLDER / schema.hex()
+
+
+def name_of(model: KeptModel) -> str:
+    return f"{model.round}-{model.steps}.npy"
+
+
+def models_in(folder: Path) -> list[KeptModel]:
+    """Return the models that a folder has, the oldest first."""
+    with contextlib.suppress(OSError):  # the script has kept none
+        names = (_NAME.fullmatch(path.name) for path in folder.iterdir())
+        return sorted(KeptModel(int(name[1]), int(name[2])) for name in names if name)
+    return []
+
+
+def write_vector(path: Path, values: NDArray[np.float32]) -> None:
+    """Replace a file. Raises `OSError`."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with write_atomically(path, path.with_suffix(".part")) as file:
+        np.save(file, values, allow_pickle=False)
+
+
+def read_vector(path: Path, elements: int) -> NDArray[np.float32]:
+    """Map a file, which may be a peer's. Changes of the result reach no file. Raises `CheckpointError`."""
+    try:
+        values = np.lib.format.open_memmap(path, mode="c", max_header_size=MAX_HEADER_BYTES)
+    except (OSError, ValueError, OverflowError, TypeError, SyntaxError) as error:
+        raise CheckpointError(f"cannot read {path}: {error}") from None
+    if values.dtype != np.dtype(np.float32) or values.shape != (elements,):
+        raise CheckpointError(f"{path} does not have the {elements} values of the model")
+    return np.asarray(values)

@@ -1,0 +1,391 @@
+"""Let all scripts validate and save the same model, wherever they use it between two steps.
+
+A *use* is a call of the model without gradients, its `state_dict`, or a copy of it; the same holds for a moving
+average. Scripts that make all their iterations use their models at the same *positions* of the run. At the first use
+there, a script gets one of these until its next step:
+
+| the script is             | it gets                                                                        |
+|---------------------------|--------------------------------------------------------------------------------|
+| level with the run        | the mean of all nodes' models (`agreement/`), or its own if no round comes about |
+| behind, as after a late start | the newest model up to that position that the scripts have kept            |
+| before the first of these | its own initial weights, whose files are removed                               |
+
+So a late script finds the run's best model by its own validations, with the true score.
+
+Only rank 0 may validate, but all ranks must have the same weights. So several ranks get the model ahead of a use: after
+each epoch, and where the script's interval of validation leads to expect one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from adpsgd_node.checkpoint.kept_file import (
+    AVERAGE_FILE,
+    FETCHED_FILE,
+    INITIAL_FILE,
+    kept_folder,
+    name_of,
+    read_vector,
+    write_vector,
+)
+from adpsgd_node.core.epoch_agreement.message import ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
+from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
+from adpsgd_node.errors import CheckpointError
+from adpsgd_node.model_buffer.base import Vector
+from adpsgd_node.source.frames import script_frames
+from adpsgd_node.trainer.agreement.flat_weights import Counterparts, fill, flattened
+from adpsgd_node.trainer.agreement.kept_models import KeptModels
+from adpsgd_node.trainer.agreement.routine_uses import RoutineUses
+from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.reporting.warning import inform
+from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.tensors.sharded import is_sharded
+
+ANNOUNCE_S = 2.0
+"""About so often a node tells the coordinator how far its script is, so that nobody waits for it at a use that it has
+passed. With more than `ANNOUNCING_NODES` nodes, the time grows in proportion."""
+ANNOUNCING_NODES = 64
+
+_INITIAL = KeptModel(0, 0)
+"""Stands for the script's initial weights."""
+_MODEL: Counterparts = {}
+"""The counterparts of the model itself."""
+
+
+@dataclass(eq=False, slots=True)
+class _Pause:
+    """The time between two steps in which the script uses its model."""
+
+    position: int
+    is_tried: bool
+    """Whether the node can afford the rounds of this position."""
+    had: dict[bool, KeptModel | None] = field(default_factory=dict)
+    """What the model (False) and the moving average (True) have become; None for weights that are not to be kept."""
+    modules: dict[int, Counterparts | None] = field(default_factory=dict)
+    """What each module that was used stands for, by its `id`; None for one that is neither of the two."""
+    shows_model: bool = False
+    own_average: tuple[Counterparts, Vector] | None = None
+    """The moving average and its own values, while it has those of a kept one."""
+
+
+class ModelUses:
+    """Follows the uses of one script's model. See `UseWatcher` for the calls of the loop."""
+
+    def __init__(self, loop: Loop) -> None:
+        self.is_in_pause = False
+        self.has_seen_kept = False
+        self.expected = 0
+        """The position of the next use, if that follows at the same interval as the last one."""
+        self.announce_at_step = 1
+        """The number of real steps from which `announce` is due."""
+        self._loop, self._agreement = loop, loop.agreement
+        host = loop.host.agreement
+        self._replica, self._requests, self._layout = host.replica, host.requests, host.layout
+        self._starts = [placement.start for placement in host.layout.placements]
+        self._routine = RoutineUses()
+        self._pause: _Pause | None = None
+        self._position = 0
+        """The position of the latest pause."""
+        self._trains_since = self._announced_s = time.monotonic()
+        self._trained_s = 0.0
+        """The time outside pauses since the last one that was tried."""
+        self._announced_step = 0
+        self._has_lacked_kept = self._has_explained = False
+        self._fetched: KeptModel | None = None
+        self._kept: KeptModels | None = None
+        is_whole = not any(is_sharded(entry.tensor) for entry in host.replica.exchanged)
+        if host.requests is not None and loop.host.script_folder and is_whole:
+            folder = kept_folder(Path(loop.host.script_folder), host.layout.schema)
+            self._kept = KeptModels(folder, loop.memory.best_paths)
+        ITERATIONS.on_use = self._on_use
+
+    # What the script does
+
+    def _on_use(self, site: Site, module: nn.Module, *, copies: bool) -> None:
+        """copies: whether the script takes the module's weights, as to save them."""
+        loop, steps = self._loop, self._loop.steps
+        if steps.detached or self._routine.is_routine(site, steps.tried + steps.dry):
+            return
+        pause = self._pause
+        weights = pause.modules[id(module)] if pause and id(module) in pause.modules else self._weights_of(module)
+        if weights is not None:
+            is_lone_rank = loop.rank.count == 1
+            with torch.inference_mode(False):  # the script goes on training the model
+                if is_lone_rank and loop.driver.finishes_before_use():
+                    return
+                pause = self._pause_at(loop.driver.position())
+                if bool(weights) not in pause.had:
+                    self._prepare(pause, weights, may_replace=is_lone_rank)
+                if copies:
+                    self._keep(pause.had[bool(weights)], weights)
+        if pause is not None:
+            pause.modules[id(module)] = weights
+
+    def _weights_of(self, module: nn.Module) -> Counterparts | None:
+        """Return `_MODEL` for the model or a part of it, the tensors of a moving average, or else None."""
+        training = self._loop.training
+        if any(module is part for part in training.model.modules()) or training.guard.shares_trained(module):
+            return _MODEL
+        # A script that catches up has not shown yet which copies of its model are averages.
+        return training.copies.averages.counterparts_in(module, is_proven=self._loop.steps.made > 0) or None
+
+    def after_step(self) -> None:
+        """Give several ranks the model for a use that is expected after this step. All ranks must call this."""
+        loop = self._loop
+        if loop.rank.count > 1 and loop.on_all_ranks(lambda: loop.driver.position() == self.expected):
+            self.ahead_of_use()
+
+    def ahead_of_use(self) -> None:
+        loop = self._loop
+        if loop.rank.count > 1 and not loop.steps.detached:
+            pause = self._pause_at(loop.driver.position(), is_use=False)
+            if False not in pause.had:
+                self._prepare(pause, _MODEL, may_replace=True)
+
+    # Pauses
+
+    def _pause_at(self, position: int, *, is_use: bool = True) -> _Pause:
+        if is_use and position > self._position:
+            earlier, self._position = self._position, position
+            self.expected = 2 * position - earlier
+        if self._pause is not None and self._pause.position == position:
+            return self._pause
+        self.end_pause()
+        self._trained_s += time.monotonic() - self._trains_since
+        if self._kept is not None:
+            self._kept.note_files(self._loop.memory.take_written(), ())
+        is_tried = self._requests is None or self._requests.chooses(position)
+        self._pause, self.is_in_pause = _Pause(position, is_tried and self._is_common(position)), True
+        return self._pause
+
+    def _is_common(self, position: int) -> bool:
+        """Return whether the other scripts come to this position, too. With another batch, only an epoch's end is."""
+        size = self._loop.epoch_samples
+        return self._loop.steps.ratio == 1 or (size > 0 and not position % size)
+
+    def end_pause(self) -> None:
+        pause, self._pause, self.is_in_pause = self._pause, None, False
+        if pause is None:
+            return
+        loop = self._loop
+        if pause.own_average is not None:
+            fill(self._replica.exchanged, pause.own_average[0], self._starts, pause.own_average[1])
+        if pause.shows_model:
+            with self._replacing():
+                self._agreement.put_back()
+        if self._kept is not None:
+            paths = loop.memory.take_written()
+            if _INITIAL in pause.had.values():
+                loop.memory.withdraw_models(paths)
+            self._kept.note_files(paths, [model for model in pause.had.values() if model])
+        self._trains_since = time.monotonic()
+
+    def _prepare(self, pause: _Pause, weights: Counterparts, *, may_replace: bool) -> None:
+        """Give the model or its average the weights for this pause, and note in `pause.had` which these are."""
+        loop, is_average = self._loop, bool(weights)
+        number = round_at(pause.position, earlier=len(pause.had), of_average=is_average)
+        pause.had[is_average] = None
+        behind = self._steps_behind(pause.position)
+        spread = spread_of(loop.nodes())
+        if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
+            pause.had[is_average] = KeptModel(number, steps)
+            return
+        is_catching_up = not loop.steps.made or loop.has_fallen_behind
+        if is_catching_up and behind > spread:
+            if may_replace and not (loop.memory.is_repeating or loop.has_trained_alone):
+                self._show_kept(pause, weights)
+        elif not loop.memory.is_repeating:
+            pause.had[is_average] = KeptModel(number, loop.run().steps)
+            if loop.nodes() == 1 and not is_average:
+                self._agreement.note_model(number)
+
+    def _steps_behind(self, position: int) -> float:
+        run, steps = self._loop.run(), self._loop.steps
+        return (run.progress - run.unearned - position) * steps.scale / steps.usual_samples()
+
+    @contextlib.contextmanager
+    def _replacing(self) -> Iterator[None]:
+        with torch.inference_mode(False), self._loop.replacing_weights():
+            yield
+
+    # Agreeing
+
+    def _agree(self, pause: _Pause, number: int, weights: Counterparts) -> int:
+        """Take part in a round, and return the run's steps if nodes have agreed; else 0."""
+        loop, requests, steps = self._loop, self._requests, 0
+        if loop.nodes() == 1 or loop.is_leaving or loop.on_all_ranks(lambda: not pause.is_tried):
+            self._announce(number + 1)
+            return 0
+        if requests is not None and self._trained_s:
+            requests.trained(self._trained_s)
+            self._trained_s = 0.0
+        interval, target = max(1, self.expected - pause.position), loop.run().target
+        rounds_left = max(0, target - pause.position) // interval if target else None
+        if weights:
+            steps = self._agree_on_average(number, weights, rounds_left)
+        else:
+            with self._replacing():
+                has_slow_weights = loop.training.copies.on_delta is not None
+                steps = self._agreement.agree(number, rounds_left, has_slow_weights=has_slow_weights)
+        self._announce(number + 1)
+        return steps
+
+    def _agree_on_average(self, number: int, weights: Counterparts, rounds_left: int | None) -> int:
+        """Replace a moving average by the mean of those of all nodes, for good, as that leaves their mean alone."""
+        if self._kept is None:
+            return 0
+        path = self._kept.folder / AVERAGE_FILE
+        try:
+            steps = self._agreement.agree_on_file(
+                number, lambda: write_vector(path, self._values(weights)), rounds_left
+            )
+            if steps:
+                fill(self._replica.exchanged, weights, self._starts, read_vector(path, self._layout.elements))
+            path.unlink(missing_ok=True)
+        except (OSError, CheckpointError):  # the script validates its own average; checkpoints report a full disk
+            return 0
+        return steps
+
+    def announce(self) -> None:
+        """Tell the coordinator that the script has come to its present position, as it trains."""
+        loop, now = self._loop, time.monotonic()
+        period_s = ANNOUNCE_S * max(1, loop.nodes() / ANNOUNCING_NODES)
+        steps = loop.steps.made - self._announced_step
+        # The first steps say little about the later ones.
+        further = min(2 * loop.steps.made, steps * period_s / max(now - self._announced_s, 1e-3))
+        self._announced_step, self._announced_s = loop.steps.made, now
+        self.announce_at_step = loop.steps.made + max(1, int(further))
+        self._replica.initial_values = []
+        if self._pause is None:
+            self._announce(round_at(loop.driver.position()))
+
+    def _announce(self, number: int) -> None:
+        """Announce that the script may come to this round, or to any later one that this node can have."""
+        loop, requests = self._loop, self._requests
+        if requests is None or loop.steps.detached or not self._agreement.is_on:
+            return
+        number = max(number, requests.first_chosen_round)
+        if loop.training.copies.on_delta is not None or (loop.steps.ratio != 1 and not loop.epoch_samples):
+            requests.announce_none()
+        elif loop.steps.ratio == 1:
+            requests.announce(number, or_later=True)
+        else:
+            each = round_at(loop.epoch_samples)
+            requests.announce(math.ceil(number / each) * each)
+
+    # Keeping
+
+    def _keep(self, model: KeptModel | None, weights: Counterparts) -> None:
+        if self._kept is not None and model is not None and model != _INITIAL:
+            site = seed_of(repr([(frame.f_code.co_name, frame.f_lineno) for frame in script_frames()]))
+            self._kept.keep(model, f"{site:x}", lambda: self._values(weights))
+
+    def _values(self, weights: Counterparts) -> Vector:
+        return flattened(self._replica.exchanged, weights, self._starts, self._layout.elements)
+
+    # Catching up
+
+    def first_unseen(self, position: int) -> int:
+        """Return the first later position of a model that only peers have kept; 0 if there is none. For rank 0."""
+        if self._kept is None or self._requests is None or self._loop.has_trained_alone:
+            return 0
+        unseen = (model for model in self._requests.kept_by_peers() if model not in self._kept)
+        positions = (model.round // ROUNDS_AT_POSITION for model in unseen)
+        return min((one for one in positions if one > position), default=0)
+
+    def has_unseen(self) -> bool:
+        """Return whether a script that catches up has yet to validate a kept model. All ranks must call this."""
+        loop = self._loop
+        if loop.steps.made or loop.steps.detached:
+            return False
+        return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))
+
+    def _show_kept(self, pause: _Pause, weights: Counterparts) -> None:
+        """Give the script what it would have kept up to here, in place of a model that is newer than its position."""
+        loop, is_average = self._loop, bool(weights)
+        if ITERATIONS.is_real and not loop.skipping:  # a script without a loader, whose next step trains
+            return
+        model, name = self._choose_kept(pause.position, is_average=is_average)
+        if weights:
+            is_shown = model is not None and self._show_average(pause, weights, name)
+        else:
+            with self._replacing():
+                is_shown = pause.shows_model = self._agreement.show(model, name)
+        if is_shown:
+            pause.had[is_average] = model
+            loop.memory.has_true_score = True
+            self._explain()
+        self._has_lacked_kept |= not (is_shown or is_average)
+        self.has_seen_kept = not self._has_lacked_kept
+
+    def _choose_kept(self, position: int, *, is_average: bool) -> tuple[KeptModel | None, str]:
+        """Return the model for a missed validation with the name of its file, or else None. For rank 0."""
+        kept, requests = self._kept, self._requests
+        # A node that has trained may not afford the transfers.
+        if kept is None or requests is None or (self._loop.steps.made and not requests.affords_each):
+            return None, ""
+        known = {
+            model for model in (*kept.models, *requests.kept_by_peers()) if is_of_average(model.round) == is_average
+        }
+        for model in sorted((one for one in known if one.round < round_at(position + 1)), reverse=True):
+            if model in kept:
+                kept.await_files()
+                return model, name_of(model)
+            if model != self._fetched:
+                self._fetched = model if requests.fetch(model) else None
+            if model == self._fetched:
+                return model, FETCHED_FILE
+        return (_INITIAL, INITIAL_FILE) if known and self._has_initial_file(kept.folder) else (None, "")
+
+    def _has_initial_file(self, folder: Path) -> bool:
+        """Write the script's initial weights, unless these could replace a file that has trained ones."""
+        values = self._replica.initial_values
+        if not values or self._loop.memory.has_earlier_files or self._loop.restored.by_script:
+            return False
+        if self._fetched != _INITIAL:
+            entries = self._replica.exchanged
+            initial = {id(entry.tensor): tensor for entry, tensor in zip(entries, values, strict=True)}
+            try:
+                write_vector(folder / INITIAL_FILE, self._values(initial))
+            except OSError:
+                return False
+            self._fetched = _INITIAL
+        return True
+
+    def _show_average(self, pause: _Pause, weights: Counterparts, name: str) -> bool:
+        assert self._kept is not None, "it has that file"
+        try:
+            values = read_vector(self._kept.folder / name, self._layout.elements)
+        except CheckpointError:
+            return False
+        pause.own_average = weights, self._values(weights)
+        fill(self._replica.exchanged, weights, self._starts, values)
+        return True
+
+    def _explain(self) -> None:
+        if not self._has_explained and self._requests is not None:
+            self._has_explained = True
+            inform(
+                "in the validations that this node has missed, its script gets the models that the other scripts have "
+                "kept, so it finds the run's best model, too"
+            )
+
+    def close(self) -> None:
+        ITERATIONS.on_use = None
+        self._replica.initial_values = []
+        if self._kept is None:
+            return
+        for name in (INITIAL_FILE, FETCHED_FILE):
+            with contextlib.suppress(OSError):
+                (self._kept.folder / name).unlink()
