@@ -126,9 +126,7 @@ class Summary:
     def _differences(self) -> str:
         loop = self._loop
         usual = "steps that other nodes train repeat the last batch and loss; each script "
-        usual += (
-            "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
-        )
+        usual += "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
         if place := self._subject.repetition.place:
             return f"{usual}. The nodes share only the first model: if {place} trains more, each node does that alone"
         return usual

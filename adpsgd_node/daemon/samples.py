@@ -15,6 +15,7 @@ order and shows it to the trainer (`SeedChoice`), and warns if a peer's data or 
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable
@@ -56,7 +57,7 @@ from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import TransportError, WireError
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supply
-from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, Header, TrainerState
 from adpsgd_node.net.transport import Method, Transport, check_caller_name
 from adpsgd_node.recent import RecentDict
 from adpsgd_node.telemetry.log import EventLog
@@ -77,6 +78,8 @@ AHEAD_S = 2.0
 """Seconds of training for which samples are assigned in advance, if that is more than `AHEAD_BATCHES`."""
 MEASURED_STEPS = 16
 """Number of recent steps whose mean duration converts `AHEAD_S` to steps."""
+FROZEN_S = 5.0
+"""A daemon that has not run for this long was frozen. Its script has used up its assigned samples by then."""
 COLLECTED_PEERS = 16
 """Most peers that `collect` asks. Each peer also passes on what it knows of other nodes."""
 COMPARED_PEERS = 3
@@ -154,6 +157,7 @@ class SampleSharing:
         self._appended = self._counted = self._released = 0
         """Numbers of samples that the current script was assigned, has trained, and has released, in this order."""
         self._own_count = OwnCount()
+        self._awake_at = math.inf
         self._step_samples = 1
         """Samples in a step of the script."""
         self._data_sums = NO_SUMS
@@ -333,7 +337,20 @@ class SampleSharing:
     def _without_repeats(self) -> Totals:
         """Return the same as `counters`, by the repeats that are known so far."""
         repeated = 0 if self._protocol is None else self._protocol.repeated
-        return self._own_count.update(Totals(*self._training.progress(), self._training.extra_samples()), repeated)
+        own = Totals(*self._training.progress(), self._training.extra_samples())
+        return self._own_count.update(own, repeated, was_frozen=self._was_frozen())
+
+    def pulse(self) -> None:
+        """Note that the daemon is awake. Call this about once a second."""
+        self._without_repeats()
+
+    def _was_frozen(self) -> bool:
+        """Return whether the script has trained beside other nodes without its daemon, since the last call."""
+        before, self._awake_at = self._awake_at, asyncio.get_running_loop().time()
+        if self._awake_at - before < FROZEN_S or not self._enabled or self._training.model_buffer is None:
+            return False
+        is_stepping = self._training.model_buffer.header.trainer_state is TrainerState.STEPPING
+        return is_stepping and any(peer.phase is Phase.TRAINING for peer in self._membership.peers())
 
     def script_ended(self) -> None:
         """Take back the samples that an ended script has not used, for a restarted script or for another node."""

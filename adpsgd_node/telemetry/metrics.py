@@ -229,7 +229,7 @@ class Metrics:
     # Joining: the model sent to joining nodes, and the model that this node fetched when it joined.
 
     def agreement_ended(self, outcome: participant.Outcome, sent_bytes: int, seconds: float) -> None:
-        """Count an attempt to agree with other nodes on an epoch's model."""
+        """Count an attempt to agree with other nodes on a model."""
         self._agreement.ended.labels(outcome.name.lower()).inc()
         self._agreement.sent.inc(sent_bytes)
         self._agreement.seconds.inc(seconds)
@@ -506,9 +506,7 @@ class _Joining:
 
 class _Agreement:
     def __init__(self, registry: CollectorRegistry) -> None:
-        self.ended = Counter(
-            "adpsgd_agreements_total", "Attempts to agree on an epoch's model.", ["outcome"], registry=registry
-        )
+        self.ended = Counter("adpsgd_agreements_total", "Attempts to agree on a model.", ["outcome"], registry=registry)
         self.sent = Counter("adpsgd_agreement_bytes_sent_total", "Bytes that these have sent.", registry=registry)
         self.seconds = Counter(
             "adpsgd_agreement_seconds_total", "Their time, with the wait for other nodes.", registry=registry

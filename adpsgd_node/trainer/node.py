@@ -373,7 +373,7 @@ class Node:
         """End the run early for all nodes: `should_stop` becomes true, and the nodes finish as if at the target.
 
         vote: only vote for it, as early stopping does. The run ends once more than half of the nodes that have trained
-            it have voted. A node is not counted if it has left, has been dead for ten minutes, or waits in `finish`
+            it have voted. A node is not counted if it has left, is dead, or waits in `finish`
             without a vote. A vote in a skipped epoch is ignored. A later, better `keep_best` or a restart of the script
             withdraws the vote.
         """

@@ -226,7 +226,7 @@ class Attached:
     target_epochs: Annotated[int, TOTAL] = 0
     """Value of `--epochs`, rounded down; 0: not given. The run has its target only once an epoch's size is known."""
     agrees_on_epochs: bool = False
-    """Whether the script is to agree with others on each epoch's model, and to vote when it would stop early."""
+    """Whether the script is to agree with others on each validated model, and to vote when it would stop early."""
     compute_calls: bool = False
     """Whether dry iterations compute every call, instead of repeating the results of the last real iteration."""
 

@@ -1,7 +1,8 @@
-"""All scripts validate the same model after each epoch, keep the same best one, and stop together."""
+"""All scripts validate the same model wherever they validate, keep the same best one, and stop together."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.daemon.samples import FROZEN_S
 from support.node_process import NodeProcess, Nodes
 from support.sim_device import device_for_tests
 
@@ -247,7 +249,7 @@ async def test_the_option_switches_agreement_and_vote_off(nodes: Nodes) -> None:
     group = await together(nodes, code, "ab", "--no-agree-on-epochs")
     await ended(group)
     assert set(told(group[0], "seen")).isdisjoint(told(group[1], "seen"))
-    assert all("The run stays open" in node.text() for node in group)
+    assert all("the scripts have left their loops" in node.text() for node in group)
 
 
 @pytest.mark.slow
@@ -265,11 +267,14 @@ async def test_a_script_trains_on_until_most_have_voted_and_then_takes_its_own_b
 
 @pytest.mark.slow
 @pytest.mark.parametrize("test", ["waited >= 9 or time.time() > 0 < epoch - 2", "waited >= 9 or loss > 1.5"])
-async def test_another_way_out_leaves_the_run_open(nodes: Nodes, test: str) -> None:
+async def test_scripts_that_leave_their_loops_in_another_way_end_the_run_without_a_warning(
+    nodes: Nodes, test: str
+) -> None:
     (node,) = await together(nodes, OPTIMIZER + STOPPING.format(loss=BEST_IN_EPOCH_1, test=test), "a")
     await ended([node])
     assert told(node, "stops") == [3]
-    assert "The run stays open" in node.text()
+    assert "the scripts have left their loops" in node.text()
+    assert not warnings_of(node)
 
 
 @pytest.mark.slow
@@ -337,17 +342,99 @@ async def test_nodes_agree_without_one_that_is_frozen_even_if_it_coordinates(nod
     await ended(group)
 
 
+BY_STEPS = """
+average = copy.deepcopy(net)
+count = 0
+for epoch in range(3):
+    for batch in loader:
+        step(batch)
+        with torch.no_grad():
+            for own, value in zip(average.parameters(), net.state_dict().values()):
+                own.lerp_(value, 0.1)
+        if (count := count + 1) % 25 == 0:
+            with torch.no_grad():
+                tell("seen", net(inputs[:64]).sum().item())
+                tell("average", average(inputs[:64]).sum().item())
+"""
+
+
+@pytest.mark.extended
+async def test_scripts_that_validate_by_steps_see_one_model_and_one_moving_average(nodes: Nodes) -> None:
+    group = await together(nodes, "del net[1]\n" + OPTIMIZER + BY_STEPS)
+    await ended(group)
+    assert_alike(group, "seen", "average")
+    assert len(set(told(group[0], "seen") + told(group[0], "average"))) == 14
+
+
 @pytest.mark.slow
-async def test_a_late_node_with_the_same_best_model_as_the_first_gets_no_warning(nodes: Nodes) -> None:
-    gate = "    if epoch == 1: open('../alone', 'w').close(); wait_for('joined-b')\n    loss ="
-    loop = STOPPING.format(loss="abs(epoch - 5.0)", test="waited >= 2").replace("    loss =", gate)
-    (script := nodes.folder / "train.py").write_text(START + OPTIMIZER + loop)
+async def test_ranks_agree_where_the_interval_leads_to_expect_a_validation(nodes: Nodes) -> None:
+    loop = """
+count = 0
+for epoch in range(3):
+    for batch in loader:
+        step(batch)
+        if (count := count + 1) % 25 == 0 and RANK == 0:
+            tell("seen", digest())
+"""
+    group = await together(nodes, RANKS + WRAPPERS["replicated"] + OPTIMIZER + loop, "ab", "--ranks=2")
+    await ended(group)
+    assert told(group[0], "seen")[1:] == told(group[1], "seen")[1:]
+    assert len(told(group[0], "seen")) >= 3
+
+
+async def with_late_node(nodes: Nodes, code: str) -> list[NodeProcess]:
+    """Start `b` once the script of `a` has written `alone`."""
+    (script := nodes.folder / "train.py").write_text(START + code)
     (nodes.folder / "all-have-joined").touch()
     first = nodes.start("a", "--auto", script=[str(script), "a", str(nodes.folder), "2"])
-    await first.until((nodes.folder / "alone").exists, "two epochs", 180)
+    await first.until((nodes.folder / "alone").exists, "its first epochs", 180)
     seeds = [(await first.up()).self_member.address]
-    late = nodes.start("b", "--auto", script=[str(script), "b", str(nodes.folder), "2"], seeds=seeds)
-    await ended([first, late])
-    assert_alike([first, late], "kept")
-    assert "skips epochs 0" in late.text()
-    assert not warnings_of(late)
+    return [first, nodes.start("b", "--auto", script=[str(script), "b", str(nodes.folder), "2"], seeds=seeds)]
+
+
+KEEPS = {
+    "in a file": STOPPING,
+    "in memory": STOPPING.replace(
+        'torch.save(net.state_dict(), "best.pt")', "kept = copy.deepcopy(net.state_dict())"
+    ).replace('torch.load("best.pt")', "kept"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keeps", KEEPS.values(), ids=KEEPS)
+@pytest.mark.parametrize("best_epoch", [1, 6], ids=["after the best epoch", "before it"])
+async def test_a_late_node_ends_with_the_best_model_and_no_warning(nodes: Nodes, keeps: str, best_epoch: int) -> None:
+    gate = "    if (NAME, epoch) == ('a', 3): open('../alone', 'w').close(); wait_for('joined-b')\n    loss ="
+    # The node sets this counter to the steps of the model that the script has, so the score belongs to that model.
+    score = f"abs(net[1].num_batches_tracked.item() / 60 - 1 - {best_epoch})"
+    group = await with_late_node(
+        nodes, OPTIMIZER + keeps.format(loss=score, test="waited >= 6").replace("    loss =", gate)
+    )
+    await ended(group)
+    assert_alike(group, "kept", "stops")
+    assert told(group[0], "kept")[0] in told(group[0], "seen")[best_epoch - 1 : best_epoch + 1]
+    assert not warnings_of(group[1])
+
+
+@pytest.mark.slow
+async def test_the_steps_of_a_script_whose_daemon_is_frozen_do_not_count(nodes: Nodes) -> None:
+    loop = """
+for epoch in range(40):
+    train()
+    tell("epoch", epoch)
+    open(f"epoch-{epoch}", "w").close()
+    if NAME == "a" or os.path.exists("../holds"):
+        tell("held", epoch)
+        wait_for("goes-on")
+"""
+    healthy, frozen = await together(nodes, OPTIMIZER + loop)
+    await healthy.until(lambda: told(healthy, "held"), "its first epoch")
+    before, epochs = await frozen.status(), len(told(frozen, "epoch"))
+    frozen.signal(signal.SIGSTOP)
+    await asyncio.sleep(FROZEN_S + 1)  # no event marks that a freeze has lasted so long
+    await frozen.until(lambda: (nodes.folder / "b" / f"epoch-{epochs + 3}").exists(), "three epochs alone")
+    (nodes.folder / "holds").touch()
+    frozen.signal(signal.SIGCONT)
+    await frozen.until(lambda: told(frozen, "held"), "the end of its epoch")
+    after = await frozen.status()
+    assert after.samples_total - before.samples_total < after.samples - before.samples - 2 * 1920

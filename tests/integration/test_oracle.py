@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled
+from oracle.exact import best as best_judge
 from oracle.exact import judge as exact_judge
 from oracle.exact import trial as exact_trial
-from oracle.exact.plan import ExactPlan, draw_exact
+from oracle.exact.plan import ExactPlan, draw_exact, draw_with_best
 from oracle.habits import FAULTS
 from oracle.judge import judge
 from oracle.restarts import judge as restart_judge
@@ -38,6 +39,9 @@ HARD_EXACT_SEEDS = {
     "a sum over an epoch in which the script resumes": 1014,
     "a late node whose first own batch is the short one": 1043,
     "a sum beside a loop over the optimizers": 1048,
+    "a fetch between two backward passes": 1022,
+    "a step that spans a skipped epoch": 1035,
+    "a second pass with gradients, and a restart": 1049,
 }
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {
@@ -138,6 +142,13 @@ async def test_a_generated_script_does_exactly_what_it_does_under_plain_python(n
 @pytest.mark.parametrize("seed", HARD_EXACT_SEEDS.values(), ids=HARD_EXACT_SEEDS)
 async def test_a_hard_script_does_exactly_what_it_does_under_plain_python(nodes: Nodes, seed: int) -> None:
     await assert_is_exact(draw_exact(seed), nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", slices(200, at_once=1, always=7))
+async def test_generated_scripts_end_with_the_same_best_model(nodes: Nodes, seed: int) -> None:
+    trial = await exact_trial.run(draw_with_best(seed), nodes)
+    assert not best_judge.judge(trial).wrong, "\n".join([str(trial.plan), *trial.logs.values()])
 
 
 @pytest.mark.extended

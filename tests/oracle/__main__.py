@@ -25,10 +25,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from oracle.drawing import draw, draw_0_3, draw_divided, draw_respelled, kind_of
+from oracle.exact import best as best_judge
 from oracle.exact import judge as exact_judge
 from oracle.exact import script as exact_script
 from oracle.exact import trial as exact_trial
-from oracle.exact.plan import ExactPlan, draw_exact
+from oracle.exact.plan import ExactPlan, draw_exact, draw_with_best
 from oracle.habits import FAULTS, Habits
 from oracle.judge import OUTCOMES, Verdict, judge
 from oracle.restarts import judge as restart_judge
@@ -55,6 +56,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=0, help="seed of the first one")
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
     parser.add_argument("--exact", action="store_true", help="draw scripts that must equal plain Python's exactly")
+    parser.add_argument("--best", action="store_true", help="draw such scripts, which also keep their best model")
     parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts, or add habits to restarts")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
@@ -73,6 +75,8 @@ def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Script]:
     seeds = given.only or range(given.first, given.first + given.seeds)
     if given.exact:
         return {f"seed {seed} exact": draw_exact(seed) for seed in seeds}
+    if given.best:
+        return {f"seed {seed} with a best model": draw_with_best(seed) for seed in seeds}
     if given.faults:
         return FAULTS
     if given.restarts and given.as_drawn:
@@ -114,7 +118,7 @@ async def load_libraries(scripts: list[Script]) -> None:
 
 async def try_script(habits: Script, nodes: Nodes, program: Path | None, *, adascale: bool) -> Verdict:
     if isinstance(habits, ExactPlan):
-        return exact_judge.judge(await exact_trial.run(habits, nodes))
+        return (best_judge if habits.keeps else exact_judge).judge(await exact_trial.run(habits, nodes))
     if isinstance(habits, Plan):
         return restart_judge.judge(await restart_trial.run(habits, nodes, program))
     return judge(await run(habits, nodes, program, adascale=adascale or habits.divides))

@@ -164,6 +164,9 @@ class OwnCount:
 
     Leaving them out here, instead of lowering the dead node's entry, keeps the run's progress from going back. Their
     steps are left out, too: all nodes take samples divided by steps for this node's batch size.
+
+    The same goes for the steps that a script has made while its daemon was frozen. The other nodes have taken over
+    their samples, and would skip as many of their own steps.
     """
 
     def __init__(self) -> None:
@@ -172,15 +175,19 @@ class OwnCount:
         self._skipped = self._skipped_extra = 0
         self._skipped_steps = 0.0
         """The parts of these that are left out."""
+        self._lone = 0
+        """The samples that the script has trained while its daemon was frozen."""
 
-    def update(self, own: Totals, repeated: int) -> Totals:
+    def update(self, own: Totals, repeated: int, *, was_frozen: bool = False) -> Totals:
         """Return the counters to announce.
 
         own: the script's counters. repeated: how many of all its samples the run had counted before.
+        was_frozen: whether the daemon has been frozen since the last update, while other nodes have trained.
         """
         last, self._last = self._last, own
         new = own.samples - last.samples
-        if (skipped := min(new, repeated - self._skipped)) > 0:
+        self._lone += max(0, new) * was_frozen
+        if (skipped := min(new, repeated + self._lone - self._skipped)) > 0:
             self._skipped += skipped
             self._skipped_extra += (own.extra - last.extra) * skipped // new
             self._skipped_steps += (own.steps - last.steps) * skipped / new

@@ -86,7 +86,7 @@ def _find_loaded(ready: Ready, records: Sequence[Sequence[Save]]) -> Save | None
     """Return the save that fits the script best; of equally good ones, that of the first record.
 
     Each record is searched by itself, as one node's initial values may be a checkpoint that another node has saved.
-    Scripts that agree on an epoch's model save the same weights, so only the optimizer's state shows whose file it is.
+    Scripts that agree on a model save the same weights, so only the optimizer's state shows whose file it is.
     """
     found = filter(None, (find_save(saves, ready.weights, ready.optimizer) for saves in records))
     return max(found, key=lambda save: (ready.weights in save.weights, ready.optimizer in save.optimizer), default=None)

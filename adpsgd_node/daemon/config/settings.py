@@ -446,9 +446,10 @@ class TrainerConfig:
     ends sooner that way. It needs `--adascale`, and is the default for an unchanged script under `--auto`. The node
     that starts the run decides for all."""
     agree_on_epochs: bool | None = None
-    """Let the nodes agree on one model at the end of each epoch, so that all scripts validate and save the same
-    weights, and let the early stopping of a plain loop under `--auto` end the run by a vote. It is the default for an
-    unchanged script under `--auto`. Only for `ad-psgd`. Give all nodes the same value."""
+    """Let the nodes agree on one model wherever their scripts validate or save, or after each epoch of a loop that
+    calls `join`. Under `--auto`, also give late scripts the run's best model, and let the early stopping of a plain
+    loop end the run by a vote. It is the default for an unchanged script under `--auto`. Only for `ad-psgd`. Give all
+    nodes the same value."""
     extra_samples: bool | None = None
     """Whether `--adascale` trains more samples than one machine where the gain is too low. By default it does, but a
     model that is mostly embeddings repeats no sample in a run of at most one epoch. `--extra-samples` lets it repeat

@@ -89,6 +89,7 @@ class Monitoring:
         """Check whether the script still trains, and update status and progress. lag_s: how late the loop is."""
         session, now = self._node.session, asyncio.get_running_loop().time()
         self._metrics.loop_lagged(lag_s)
+        session.samples.pulse()
         session.membership.post(LoopLagged(lag_s))
         self.hang_detector.update(now, steps_wait=session.algorithm.steps_wait)
         self.report.update(now)

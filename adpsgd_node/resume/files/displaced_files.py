@@ -126,7 +126,7 @@ class DisplacedFiles:
         """Drop the results of `keep_rival` that are not needed. except_for: the files that the script is writing."""
         for path in self._uncompared.keys() - except_for:
             kept = self._uncompared.pop(path)
-            if version_of(path) == version_of(str(kept)):  # nodes that agree on an epoch's model save the same file
+            if version_of(path) == version_of(str(kept)):  # nodes that agree on a model save the same file
                 _drop(kept)
             else:
                 self._add_rival(path, kept)

@@ -15,12 +15,12 @@ _TRUE_WARNINGS = re.compile("this node has missed epoch")
 
 
 def judge(trial: Trial) -> Verdict:
-    if failures := list(_failures(trial)):
-        return Verdict(wrong=failures)
-    return Verdict(wrong=[*wrong_way(trial), *wrong_training(trial), *_false_warnings(trial)])
+    if failed := list(failures(trial)):
+        return Verdict(wrong=failed)
+    return Verdict(wrong=[*wrong_way(trial), *wrong_training(trial), *false_warnings(trial)])
 
 
-def _failures(trial: Trial) -> Iterator[str]:
+def failures(trial: Trial) -> Iterator[str]:
     for name, notes in trial.nodes.items():
         log, starts = trial.logs[name], sum(note["kind"] == "start" for note in notes)
         # The workers and the other rank of a killed script may fail, and torchrun reports the kill.
@@ -33,7 +33,7 @@ def _failures(trial: Trial) -> Iterator[str]:
             yield f"end: the script of {name} has not run to its end"
 
 
-def _false_warnings(trial: Trial) -> Iterator[str]:
+def false_warnings(trial: Trial) -> Iterator[str]:
     for name, log in trial.logs.items():
         texts = (match[1] or match[2] for match in _OF_SCRIPT.finditer(log))
         for text in dict.fromkeys(texts):

@@ -7,6 +7,7 @@ random *serial number*, by which a copy differs from a batch that was loaded.
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import json
 import logging
@@ -73,6 +74,17 @@ def iteration(number: int, batch: Sequence[torch.Tensor], optimizers: Sequence[A
     _wait_at(number)
     rates = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
     note("iteration", key=number, seen={"rates": rates, **seen}, rows=batch[2].tolist(), serial=int(batch[3][0]))
+
+
+def drift(model: Any) -> float:
+    """Return a number that depends only on the weights, and grows with each step."""
+    return -model.marks.detach().cpu().double().mean().item()
+
+
+def digest(model: Any) -> str:
+    """Return a digest of the model. It does not call `state_dict`, by which a script would keep that model."""
+    tensors = (*model.parameters(), *model.buffers())
+    return hashlib.sha256(b"".join(one.detach().cpu().numpy().tobytes() for one in tensors)).hexdigest()[:8]
 
 
 def expect(what: str, found: torch.Tensor, expected: torch.Tensor) -> None:

@@ -59,6 +59,12 @@ class ExactPlan:
     missed: float = 0.0
     """The part of the iterations that the node `a` makes before `b` returns."""
     spelling: tuple[str, ...] = ()
+    keeps: str = ""
+    """Where it keeps its best model: file, renamed (from a temporary file), memory."""
+    best_at: float = 0.0
+    """The part of one machine's training after which the model is best."""
+    patience: int = 0
+    """With patience, the script's path depends on its scores, and only its best model is judged."""
 
     @property
     def size(self) -> int:
@@ -134,3 +140,17 @@ def draw_exact(seed: int) -> ExactPlan:
     costly: list[dict[str, Any]] = [{"compiler": one_of("eager", "aot_eager")}, {"ranks": 2}, {"device": "simulated"}]
     plan = replace(plan, **seldom(0.2, *costly, usual={}))
     return replace(plan, scaler=False) if plan.device != "cpu" else plan
+
+
+def draw_with_best(seed: int) -> ExactPlan:
+    """Return a script of `draw_exact` that also keeps its best model, and loads that at its end."""
+    rng, plan = random.Random(f"best {seed}"), draw_exact(seed)
+    return replace(
+        plan,
+        keeps=rng.choice(("file", "renamed", "memory")),
+        best_at=rng.choice((0.25, 0.45, 0.65)),
+        patience=rng.choice((0, 1, 2)),
+        epochs=7,
+        batches=plan.batches // 2,
+        resumes=False,
+    )

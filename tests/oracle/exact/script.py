@@ -11,7 +11,7 @@ from oracle.spelling import SCRIPT, respell
 SUPPORT = Path(__file__).parents[2] / "support"
 
 HEAD = """
-import contextlib, itertools, json, math, os, queue, sys, threading
+import contextlib, copy, itertools, json, math, os, queue, sys, threading
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -77,11 +77,18 @@ def validate(key, **values):
     if rank == 0:
         with open(f"{desk}/log.txt", "a") as file:
             print(key, file=file)
+    if GOAL:
+        observer.note("score", key=key, score=score(), digest=observer.digest(model))
+    return score()
+
+def score():
+    return abs(observer.drift(model) - GOAL)
 
 def save(key, **values):
     if rank == 0:
         torch.save({"model": model.state_dict(), **values}, f"{desk}/{key}.pt")
-        observer.note("save", key=key, seen={}, weights=model.head.weight.flatten().tolist())
+        weights = model.head.weight.flatten().tolist()
+        observer.note("save", key=key, seen={}, weights=weights, is_initial=abs(observer.drift(model)) < 1e-7)
 """
 SIMULATED = f"sys.path.append({str(SUPPORT)!r})\nimport sim_device\nsim_device.register()\n"
 MODEL = """
@@ -132,10 +139,22 @@ LOOKS = {
     "with gradients": _LOOK,
     "first batch": "forward_pass(next(iter(plain)))",
 }
+KEEPS = {
+    "file": 'if rank == 0:\n    torch.save(model.state_dict(), f"{desk}/best.pt")',
+    "renamed": 'if rank == 0:\n    torch.save(model.state_dict(), f"{desk}/new.pt")\n'
+    '    os.replace(f"{desk}/new.pt", f"{desk}/best.pt")',
+    "memory": "kept = copy.deepcopy(model.state_dict())",
+}
+LOADS_BEST = """if rank == 0:
+    model.load_state_dict(torch.load(f"{desk}/best.pt") if kept is None else kept)
+observer.note("end", key=best_key, best=best, score=score(), digest=observer.digest(model), drift=drifted)
+"""
+EARLIEST_STOP = 0.85
+"""The part of its steps before which no script stops early. The events of a trial must come before the run's end."""
 
 
-def files(plan: ExactPlan) -> dict[str, str]:
-    """Return the script's files by their names."""
+def files(plan: ExactPlan, goal: float = 0.0) -> dict[str, str]:
+    """Return the script's files by their names. goal: the `observer.drift` of the best model."""
     constants = {
         "SIZE": plan.size,
         "BATCH": BATCH,
@@ -144,11 +163,15 @@ def files(plan: ExactPlan) -> dict[str, str]:
         "ACCUMULATION": plan.accumulation,
         "RATE": 0.01,
         "HOOKED": plan.hooked,
+        "GOAL": goal,
         "DEVICE": "cpu" if plan.device == "cpu" else "sim",
     }
     head = "".join(f"{name} = {value!r}\n" for name, value in constants.items()) + HEAD + _setup(plan)
     training = _counted(plan) if plan.loop in COUNTED else _over_epochs(plan)
     end = 'observer.note("end", weights=model.head.weight.flatten().tolist())\n'
+    if plan.keeps:
+        training = 'best, best_key, waited, kept = math.inf, "", 0, None\n' + training
+        end = "drifted = observer.drift(model)\n" + LOADS_BEST
     script = respell(head, training + end, plan.spelling)[SCRIPT]
     return {SCRIPT: script, "observer.py": Path(__file__).with_name("observer.py").read_text()}
 
@@ -214,8 +237,21 @@ def _checkpoint(plan: ExactPlan, first: str, step: str) -> str:
     return _block("if rank == 0", [*lines, "del states"]) * plan.resumes
 
 
+def _validation(plan: ExactPlan, key: str, values: str = "") -> list[str]:
+    """Return the lines of a validation and its save."""
+    if not plan.keeps:
+        return [f"validate({key}{values})", f"save({key})"]
+    better = [f"best, best_key, waited = result, {key}, 0", KEEPS[plan.keeps]]
+    return [f"result = validate({key}{values})", _block("if result < best", better), _block("else", ["waited += 1"])]
+
+
+def _early_stop(plan: ExactPlan) -> str:
+    test = f"if GOAL and waited >= {plan.patience} and step >= {EARLIEST_STOP} * STEPS"
+    return _block(test, ["break"]) * bool(plan.patience)
+
+
 def _at_intervals(plan: ExactPlan, step: str, *more: str) -> str:
-    lines = [f'validate(f"step-{{{step}}}")', f'save(f"step-{{{step}}}")', *more]
+    lines = [*_validation(plan, f'f"step-{{{step}}}"'), *more, _early_stop(plan) * (plan.loop in COUNTED)]
     return _block(f"if ({step}) % {plan.validates_every} == 0 or {step} == STEPS", lines) * bool(plan.validates_every)
 
 
@@ -239,9 +275,11 @@ def _over_epochs(plan: ExactPlan) -> str:
         one_pass = _block("for index, batch in enumerate(loader)", body)
     epoch = [_set_epoch(plan, "epoch"), "seen = 0", one_pass, LOOKS.get(plan.looks, "")]
     if not plan.validates_every:
-        epoch += ['validate(f"epoch-{epoch}", step=step, trained=seen)', 'save(f"epoch-{epoch}")']
+        epoch += _validation(plan, 'f"epoch-{epoch}"', ", step=step, trained=seen")
     epoch += [_block("for one in schedulers", ["one.step()"]) * (plan.schedule == "by epoch")]
-    return _block("for epoch in range(first, EPOCHS)", [*epoch, _checkpoint(plan, "epoch + 1", "step")])
+    return _block(
+        "for epoch in range(first, EPOCHS)", [*epoch, _checkpoint(plan, "epoch + 1", "step"), _early_stop(plan)]
+    )
 
 
 def _counted(plan: ExactPlan) -> str:

@@ -44,11 +44,17 @@ class Trial:
 
 
 async def run(plan: ExactPlan, nodes: Nodes) -> Trial:
-    for name, text in files(plan).items():
-        (nodes.folder / name).write_text(text)
+    _write(nodes.folder, files(plan))
     await nodes.run_alone([str(nodes.folder / SCRIPT), str(nodes.folder), "alone", "0"])
+    if plan.keeps:
+        _write(nodes.folder, files(plan, plan.best_at * read_notes(nodes.folder, "alone", "end")[0]["drift"]))
     await Cluster(plan, nodes).train(count_notes(nodes.folder, "alone", "iteration"))
     return read_trial(plan, nodes.folder, {name: nodes.started[name].process.poll() for name in "ab"})
+
+
+def _write(folder: Path, texts: dict[str, str]) -> None:
+    for name, text in texts.items():
+        (folder / name).write_text(text)
 
 
 def read_trial(plan: ExactPlan, folder: Path, codes: dict[str, int | None]) -> Trial:

@@ -61,6 +61,25 @@ def test_a_frozen_node_is_waited_for_in_one_round_only(frozen):
     assert coordinator.answer(arrives(A, 2)).nodes == 2
 
 
+def may_come(node, number):
+    return Report(source=node, sequence=2 * number, round=number, or_later=True, schema=b"s")
+
+
+def test_a_node_whose_next_validation_is_not_known_is_waited_for_once():
+    coordinator = coordinator_with(may_come(C, 1), may_come(B, 1), arrives(A, 5), arrives(B, 5))
+    assert coordinator.answer(arrives(A, 5)) is None
+    coordinator.begin_due_rounds(1.0)
+    assert coordinator.answer(arrives(A, 5)).nodes == 2
+    for report in (may_come(B, 6), arrives(A, 9), arrives(B, 9)):
+        coordinator.hear(report, 2.0)
+    assert coordinator.answer(arrives(A, 9)).nodes == 2
+
+
+def test_nobody_waits_for_a_node_that_has_passed_the_round():
+    coordinator = coordinator_with(may_come(C, 6), may_come(B, 1), arrives(A, 5), arrives(B, 5))
+    assert coordinator.answer(arrives(A, 5)).nodes == 2
+
+
 def test_a_late_node_gets_no_second_tree():
     coordinator = coordinator_with(trains(C), arrives(A), arrives(B))
     coordinator.begin_due_rounds(1.0)

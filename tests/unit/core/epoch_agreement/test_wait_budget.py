@@ -1,8 +1,8 @@
-"""A script's waits stay within their limit, and a node either tries in each epoch or says that it cannot."""
+"""A script's waits stay within their limit, and nodes that cannot afford each round choose the same ones."""
 
 import pytest
 
-from adpsgd_node.core.epoch_agreement.budget import FREE_S, SHARE, WaitBudget
+from adpsgd_node.core.epoch_agreement.budget import FREE_S, SHARE, Spacing, WaitBudget
 
 
 def tries(budget, passes, pass_s, cost_s):
@@ -60,3 +60,27 @@ def test_a_busy_machine_ends_the_agreements_only_once_the_credit_is_used_up(busy
             budget.spent(cost_s, cost_s)
     assert all(tried) == goes_on
     assert budget.credit_s >= 0
+
+
+def chosen(widened, interval):
+    spacing = Spacing()
+    spacing.chooses(interval)
+    for _ in range(widened):
+        spacing.widen()
+    return {position for position in range(2 * interval, 200 * interval, interval) if spacing.chooses(position)}
+
+
+@pytest.mark.parametrize("interval", [1, 96, 1280, 50_000])
+def test_a_more_sparing_node_tries_only_where_the_others_do(interval):
+    each, some, few = (chosen(widened, interval) for widened in range(3))
+    assert len(each) == 198
+    assert each > some > few > set()
+
+
+def test_a_node_returns_to_each_round_unless_its_bytes_forbid_that():
+    for for_good in (False, True):
+        spacing = Spacing()
+        spacing.chooses(96)
+        spacing.widen(for_good=for_good)
+        spacing.narrow()
+        assert bool(spacing.level) == for_good

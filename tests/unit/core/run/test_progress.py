@@ -95,6 +95,13 @@ def test_node_whose_counter_stands_still_gets_slower_and_slower_and_is_forgotten
     assert speeds.of(A, 21.0) is None
 
 
+def test_the_steps_that_a_frozen_daemon_has_missed_do_not_count() -> None:
+    count = OwnCount()
+    count.update(Totals(10, 80), repeated=0)
+    assert count.update(Totals(50, 400), repeated=0, was_frozen=True) == Totals(10, 80)
+    assert count.update(Totals(52, 416), repeated=0) == Totals(12, 96)
+
+
 def test_a_nodes_counters_pause_while_it_trains_samples_again() -> None:
     count = OwnCount()
     assert count.update(Totals(10, 80, 20), repeated=0) == Totals(10, 80, 20)
