@@ -1,4 +1,4 @@
-"""Recognize the models on which the nodes have agreed after their epochs, in a script's files and in its weights."""
+"""Recognize the models on which the nodes have agreed in a script's files and in its weights."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class EpochModels:
         """Name of a node whose script has kept other models in its files; empty if none is known."""
         self.alike_nodes = 0
         """Number of nodes whose scripts are known to have kept the same models, with this one; else 0."""
-        self._loop, self._model = loop, model
+        self._loop, self._model, self._is_on = loop, model, loop.agreement.is_on
         self._agreed = deque[tuple[int, AgreedWeights]](maxlen=MAX_MODELS)
         loop.agreement.on_agreed.append(self._note)
 
@@ -37,8 +37,13 @@ class EpochModels:
         return 0 if weights.differ_from(content) else key
 
     def key_of(self, content: object) -> int:
-        """Return the key of the agreed model, of any epoch, that a model or a checkpoint has; 0 if it has none."""
+        """Return the key of the agreed model, of any validation, that a model or a checkpoint has; 0 if it has none."""
         return next((key for key, weights in reversed(self._agreed) if weights.are_in(content)), 0)
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether an earlier start of the script may have kept an agreed model that `key_of` does not know."""
+        return self._is_on and self._loop.place.earlier_steps > 0
 
     def _note(self, agreed: AgreedModel) -> None:
         self.saved_differently = agreed.saved_differently

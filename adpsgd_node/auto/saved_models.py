@@ -219,7 +219,8 @@ class SavedModels:
             return f"the script's last saved model, {last.path}, has other weights than the nodes have agreed on"
         if self._agreed is None or self.is_closed or not self._agreed.differ_from(self._model):
             return ""
-        is_agreed = not even_if_agreed and self._epochs is not None and self._epochs.key_of(self._model)
+        epochs = None if even_if_agreed else self._epochs
+        is_agreed = epochs is not None and (epochs.has_forgotten or epochs.key_of(self._model))
         return "" if is_agreed else "the script has given its model other weights after the nodes agreed"
 
     def _now(self, target: object) -> _Save | None:

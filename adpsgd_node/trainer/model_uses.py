@@ -206,7 +206,7 @@ class ModelUses:
             if may_replace and not (loop.memory.is_repeating or loop.has_trained_alone):
                 self._show_kept(pause, weights)
         elif not loop.memory.is_repeating:
-            pause.had[is_average] = KeptModel(number, loop.run().steps)
+            pause.had[is_average] = KeptModel(number, loop.host.agreement.batch_count())
             if loop.nodes() == 1 and not is_average:
                 self._agreement.note_model(number)
 

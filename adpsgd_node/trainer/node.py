@@ -786,6 +786,7 @@ class Node:
             without_steps=lambda: self._strategy.without_steps(),
             uninterrupted=lambda: self._exit_handlers.uninterrupted(),
             set_batch_counters=self._frozen.set_batch_counters,
+            batch_count=self._frozen.batch_count,
         )
 
     def _progress(self) -> Progress:

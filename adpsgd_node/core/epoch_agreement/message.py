@@ -45,7 +45,7 @@ class KeptModel(NamedTuple):
 
     round: int
     steps: int
-    """The run's steps, to which BatchNorm's counters of batches are set with that model."""
+    """The value of BatchNorm's batch counters in that model. After an agreement, it is the run's steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -45,6 +45,7 @@ class AgreementHost:
     uninterrupted: Callable[[], AbstractContextManager[None]]
     """Returns a block at whose end a SIGTERM takes effect."""
     set_batch_counters: Callable[[int], None]
+    batch_count: Callable[[], int]
 
 
 class EpochAgreement:

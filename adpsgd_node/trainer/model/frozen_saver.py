@@ -346,6 +346,10 @@ class FrozenSaver:
         for current in current_tensors(self._counters).values():
             current.fill_(steps)
 
+    def batch_count(self) -> int:
+        """Return the highest of BatchNorm's batch counters; 0 if the model has none. Waits for the device."""
+        return max((int(current.max()) for current in current_tensors(self._counters).values()), default=0)
+
     @property
     def files_complete(self) -> bool:
         """Whether the daemon could write the whole model by itself, from files that are up to date and intact.

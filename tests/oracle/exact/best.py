@@ -25,8 +25,10 @@ def judge(trial: Trial) -> Verdict:
     if len({end["digest"] for end in ends.values()}) > 1:
         found = "best: " + ", ".join(f"{name} has {end['digest']} of {end['key']}" for name, end in ends.items())
         missed = set(_missed_agreements(trial)) & {end["key"] for end in ends.values()}
-        verdict.warned += [f"{found}; no agreement at {sorted(missed)}"] * bool(missed)
-        verdict.wrong += [found] * (not missed)
+        if missed:
+            verdict.warned.append(f"{found}; no agreement at {sorted(missed)}")
+        else:
+            verdict.wrong.append(found)
     return verdict
 
 

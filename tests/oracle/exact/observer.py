@@ -82,9 +82,10 @@ def drift(model: Any) -> float:
 
 
 def digest(model: Any) -> str:
-    """Return a digest of the model. It does not call `state_dict`, by which a script would keep that model."""
-    tensors = (*model.parameters(), *model.buffers())
-    return hashlib.sha256(b"".join(one.detach().cpu().numpy().tobytes() for one in tensors)).hexdigest()[:8]
+    """Return digests of the parameters and of each buffer. By `state_dict`, a script would keep that model."""
+    parts = [list(model.parameters()), *([buffer] for buffer in model.buffers())]
+    contents = (b"".join(one.detach().cpu().numpy().tobytes() for one in part) for part in parts)
+    return "-".join(hashlib.sha256(content).hexdigest()[:6] for content in contents)
 
 
 def expect(what: str, found: torch.Tensor, expected: torch.Tensor) -> None:

@@ -153,4 +153,6 @@ def draw_with_best(seed: int) -> ExactPlan:
         epochs=7,
         batches=plan.batches // 2,
         resumes=False,
+        # A loop that is moved into a method would leave its best score there.
+        spelling=tuple("function" if one == "method" else one for one in plan.spelling),
     )

@@ -171,7 +171,9 @@ def files(plan: ExactPlan, goal: float = 0.0) -> dict[str, str]:
     end = 'observer.note("end", weights=model.head.weight.flatten().tolist())\n'
     if plan.keeps:
         training = 'best, best_key, waited, kept = math.inf, "", 0, None\n' + training
-        end = "drifted = observer.drift(model)\n" + LOADS_BEST
+        training, end = training + "drifted = observer.drift(model)\n" + LOADS_BEST, ""
+        if "function" in plan.spelling:
+            training = _block("def main()", ["first = step = 0", training]) + "main()\n"
     script = respell(head, training + end, plan.spelling)[SCRIPT]
     return {SCRIPT: script, "observer.py": Path(__file__).with_name("observer.py").read_text()}
 
