@@ -283,7 +283,8 @@ class ScriptWatch:
         iterate: begins the pass as it would begin without `--auto`.
         to_train: if given, replaces `iterate` for a pass on which the script may train.
         """
-        if self._waits and torch.is_grad_enabled():
+        has_gradients = torch.is_grad_enabled()
+        if self._waits and has_gradients:
             return EarlyPass(loader, to_train or iterate, self._run, self.handed_out)
         if self._node is None or self._second is None or children.is_fork():
             return iterate(loader)
@@ -291,13 +292,13 @@ class ScriptWatch:
             return _own_pass(loader, iterate)
         if loader in self._side_loaders:
             return SideBatches(loader, _own_pass(loader, iterate), self._cadence)
-        if torch.is_grad_enabled() and self._second.begins_own_pass(finished=self._finished):
+        if has_gradients and self._second.begins_own_pass(finished=self._finished):
             return _own_pass(loader, iterate)
-        if not torch.is_grad_enabled():
+        if not has_gradients:
             self._finish_if_due(any_batches_left=True)
             self._mark_busy("evaluation")
-        if vars(loader).get(_ASSIGNED) is None and not (torch.is_grad_enabled() and self._is_alike(loader.dataset)):
-            if torch.is_grad_enabled():
+        if vars(loader).get(_ASSIGNED) is None and not (has_gradients and self._is_alike(loader.dataset)):
+            if has_gradients:
                 loop_of(self._node).check.other_pass(length_of(loader.dataset) or 0)
             return iterate(loader)
         batches = self._paced(loader, to_train or iterate)

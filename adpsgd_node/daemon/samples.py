@@ -76,6 +76,8 @@ AHEAD_BATCHES = 4
 """Least number of batches that are assigned to the trainer in advance."""
 AHEAD_S = 2.0
 """Seconds of training for which samples are assigned in advance, if that is more than `AHEAD_BATCHES`."""
+AHEAD_PART = 0.25
+"""Most of a node's share of the run's remaining samples that is assigned in advance, beyond `AHEAD_BATCHES`."""
 MEASURED_STEPS = 16
 """Number of recent steps whose mean duration converts `AHEAD_S` to steps."""
 FROZEN_S = 5.0
@@ -291,9 +293,7 @@ class SampleSharing:
         """Refill the trainer's table of positions, update what follows it, and stop the trainer if all is trained."""
         assigned = header.assigned
         undrawn = self._appended - assigned.drawn - self._released
-        ahead = (
-            0 if protocol.resting else self._step_samples * _steps_ahead(header, self._counted // self._step_samples)
-        )
+        ahead = 0 if protocol.resting else self._step_samples * _steps_ahead(header, self._most_steps_ahead(header))
         while undrawn < ahead and len(self._pending) < ENTRIES and protocol.held:
             end = protocol.held.spans[0][0] % self._size + ahead - undrawn
             taken = protocol.draw(ahead - undrawn + -end % assigned.group, now)  # up to the end of a group
@@ -311,6 +311,18 @@ class SampleSharing:
         assigned.supply = Supply.OVER if protocol.finished else Supply.FLOWING
         if protocol.finished:
             header.command = Command.STOP
+
+    def _most_steps_ahead(self, header: Header) -> int:
+        """Return a limit for `_steps_ahead`. The first steps say little about the script's speed.
+
+        Near the run's end, the table shrinks. With the gain, that end is an estimate, and samples beyond the true one
+        would take the place of earlier ones that wait in another node's table.
+        """
+        made = self._counted // self._step_samples
+        if self._limit is None or not self._live:
+            return made
+        share = (self._limit - header.global_samples) / (1 + len(self._live))
+        return min(made, int(AHEAD_PART * share / self._step_samples))
 
     def _count_trained(self, protocol: AssignmentProtocol, header: Header, now: float) -> None:
         """Count what the trainer has used of the assigned samples, and take back what it has released."""
@@ -587,15 +599,14 @@ class SampleSharing:
         self.leave()
 
 
-def _steps_ahead(header: Header, made: int) -> int:
+def _steps_ahead(header: Header, most: int) -> int:
     """Return for how many steps the trainer is assigned samples in advance. No other node can ask for these samples.
 
-    made: number of steps that the script has made. Beyond `AHEAD_BATCHES`, the result is at most this number, because
-        the first steps say little about the script's speed.
+    most: beyond `AHEAD_BATCHES`, the result is at most this number, and only so many steps are measured.
     """
-    steps = range(header.step - min(made, header.step, MEASURED_STEPS) + 1, header.step + 1)
+    steps = range(header.step - min(most, header.step, MEASURED_STEPS) + 1, header.step + 1)
     seconds = sum(float(header.step_seconds[step % STEP_SECONDS_ENTRIES]) for step in steps)
-    return max(AHEAD_BATCHES, min(made, int(AHEAD_S * len(steps) / seconds) if seconds else 0))
+    return max(AHEAD_BATCHES, min(most, int(AHEAD_S * len(steps) / seconds) if seconds else 0))
 
 
 class SeedChoice:

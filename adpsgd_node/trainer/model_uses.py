@@ -84,7 +84,7 @@ class ModelUses:
 
     def __init__(self, loop: Loop) -> None:
         self.is_in_pause = False
-        self.has_seen_kept = False
+        self.common_at = 0
         self.expected = 0
         """The position of the next use, if that follows at the same interval as the last one."""
         self.announce_at_step = 1
@@ -100,6 +100,8 @@ class ModelUses:
         self._trains_since = self._announced_s = time.monotonic()
         self._trained_s = 0.0
         """The time outside pauses since the last one that was tried."""
+        self._lone_step = -1
+        """The step after which the script has validated without another node, and so keeps its own model."""
         self._announced_step = 0
         self._has_lacked_kept = self._has_explained = False
         self._fetched: KeptModel | None = None
@@ -115,12 +117,17 @@ class ModelUses:
     def _on_use(self, site: Site, module: nn.Module, *, copies: bool) -> None:
         """copies: whether the script takes the module's weights, as to save them."""
         loop, steps = self._loop, self._loop.steps
-        if steps.detached or self._routine.is_routine(site, steps.tried + steps.dry):
+        step = steps.tried + steps.dry
+        is_lone_rank = loop.rank.count == 1
+        is_plain = is_lone_rank and self._pause is None and not copies and steps.made and not loop.has_fallen_behind
+        if is_plain and loop.nodes() == 1:
+            self._lone_step, ITERATIONS.tells_calls = step, False
+            return
+        if steps.detached or self._routine.is_routine(site, step):
             return
         pause = self._pause
         weights = pause.modules[id(module)] if pause and id(module) in pause.modules else self._weights_of(module)
         if weights is not None:
-            is_lone_rank = loop.rank.count == 1
             with torch.inference_mode(False):  # the script goes on training the model
                 if is_lone_rank and loop.driver.finishes_before_use():
                     return
@@ -148,6 +155,7 @@ class ModelUses:
 
     def ahead_of_use(self) -> None:
         loop = self._loop
+        self.announce_at_step = min(self.announce_at_step, loop.steps.made + 1)  # only another script may save here
         if loop.rank.count > 1 and not loop.steps.detached:
             pause = self._pause_at(loop.driver.position(), is_use=False)
             if False not in pause.had:
@@ -166,6 +174,7 @@ class ModelUses:
         if self._kept is not None:
             self._kept.note_files(self._loop.memory.take_written(), ())
         is_tried = self._requests is None or self._requests.chooses(position)
+        is_tried &= self._lone_step != self._loop.steps.tried + self._loop.steps.dry
         self._pause, self.is_in_pause = _Pause(position, is_tried and self._is_common(position)), True
         return self._pause
 
@@ -200,6 +209,7 @@ class ModelUses:
         spread = spread_of(loop.nodes())
         if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
             pause.had[is_average] = KeptModel(number, steps)
+            self.common_at = 0 if self._has_lacked_kept else pause.position
             return
         is_catching_up = not loop.steps.made or loop.has_fallen_behind
         if is_catching_up and behind > spread:
@@ -327,7 +337,7 @@ class ModelUses:
             loop.memory.has_true_score = True
             self._explain()
         self._has_lacked_kept |= not (is_shown or is_average)
-        self.has_seen_kept = not self._has_lacked_kept
+        self.common_at = 0 if self._has_lacked_kept else pause.position
 
     def _choose_kept(self, position: int, *, is_average: bool) -> tuple[KeptModel | None, str]:
         """Return the model for a missed validation with the name of its file, or else None. For rank 0."""

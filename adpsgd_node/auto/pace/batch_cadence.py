@@ -349,7 +349,7 @@ class BatchCadence:
             self._waiting[-1] = _Batch(batch.number, self._plan, 0.0)
         self.handed, self.gave_copy = self.handed + 1, is_copy
         self._position.in_pass = this.left_out + this.samples
-        if self._is_early(self.handed - 1 - self._lag):
+        if self._fetches_early and self._is_early(self.handed - 1 - self._lag):
             self._enter(keeping=self._lag + 1)  # only a step with more batches than expected has one to enter
             self._entered = None
         elif self._entered is None or self._has_skipped_batch():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 from collections.abc import Iterator
@@ -155,9 +154,12 @@ class PacedBatches(Batches):
         if not self._assigned.loop.goes_on(drawing):
             return NO_BATCH
         # Within an iteration, the data set's transforms would otherwise get the draws that dry iterations repeat.
-        own_draws = seeded(self._assigned.loop.new_seed()) if ITERATIONS.repeats_draws else contextlib.nullcontext()
-        with ITERATIONS.passing(), own_draws:
-            batch = self._load(drawing)
+        with ITERATIONS.passing():
+            if ITERATIONS.repeats_draws:
+                with seeded(self._assigned.loop.new_seed()):
+                    batch = self._load(drawing)
+            else:
+                batch = self._load(drawing)
         self._stream_has_ended = batch is NO_BATCH and inner.shape is None
         return batch
 

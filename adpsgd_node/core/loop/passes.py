@@ -518,7 +518,9 @@ class Passes:
         end = this.counted + (backwards or 1)
         if this.held_ahead is not None and end < this.taken - this.held_ahead:  # batches without a backward pass
             end = this.taken - this.held_ahead
-        batches = this.batches[this.counted : max(0, min(end, this.taken - this.waiting))]
+        if end > this.taken - this.waiting:
+            end = max(0, this.taken - this.waiting)
+        batches = this.batches[this.counted : end]
         if this.shape is None and (skipped := self._skipped(len(batches), backwards)):
             # A stream has no epoch to complete, so as on one machine, only steps bring the run's end nearer.
             batches[:skipped] = [Batch(max(batch.kind, Kind.PADDING), batch.spans) for batch in batches[:skipped]]

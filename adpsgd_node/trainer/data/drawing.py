@@ -122,7 +122,9 @@ class Drawing:
             if (batch := self._next(self._order, number)) is None:
                 return None
             self._passes.draw(self.this, batch)
-            if not self._passes.ends_passes and self._order.samples_in(batch.spans) < self._order.batch:
+            spans, order = batch.spans, self._order
+            is_whole = spans and spans[0].stop - spans[0].start >= order.batch  # the usual case takes no call
+            if not (is_whole or self._passes.ends_passes) and order.samples_in(spans) < order.batch:
                 self._note_short_batch(number, batch)
         return self.this.batches[number]
 

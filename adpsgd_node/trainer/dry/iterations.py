@@ -84,6 +84,8 @@ class Iterations:
         self.watch_calls: Callable[[Call], None] | None = None
         """Gets each outermost call of a module with gradients, before that is computed or repeated."""
         self.on_use: UseListener | None = None
+        self.tells_calls = True
+        """Whether `on_use` gets the calls up to the end of the next step. It always gets the copies."""
         self.on_new_module: Callable[[nn.Module], None] | None = None
         """Gets each module before its first outermost call in an iteration."""
         self._called: set[object] = set()
@@ -228,7 +230,7 @@ class Iterations:
         site = (*site, has_gradients)
         is_evaluation = call.module is not None and not (has_gradients and call.module.training)
         self.evaluations += is_evaluation
-        may_be_use = self.awaits_call
+        may_be_use = self.awaits_call and self.tells_calls
         if has_gradients and call.module is not None:
             if self.awaits_call:
                 self.awaits_call = False
@@ -408,7 +410,7 @@ class Iterations:
 
     def step_ended(self) -> None:
         """Note the end of a round of optimizer steps."""
-        self._has_stepped = self.awaits_call = True
+        self._has_stepped = self.awaits_call = self.tells_calls = True
         self._sites = []
         self.calls.step_ended()
 

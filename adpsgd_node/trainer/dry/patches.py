@@ -72,7 +72,8 @@ def _patch_modules() -> None:
             if self._compiled_call_impl is not None:
                 return self._compiled_call_impl(*given, **named)
             return self._call_impl(*given, **named)  # type: ignore[no-untyped-call]
-        site = (*_site_of(self), self.training)
+        caller = sys._getframe(1)  # as in `_site_of`, which would be a further call in each step
+        site = id(self), id(caller.f_code), caller.f_lasti, self.training
         return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
 
 

@@ -81,7 +81,7 @@ async def test_all_nodes_get_the_same_mean_and_keep_their_views(nodes):
     assert await tree.run() == [None] * nodes
     mean = sum(tree.models) / np.float32(nodes)
     for node, model in zip(tree.nodes.values(), tree.models, strict=True):
-        await node.take()
+        assert await node.take(lambda: True)
         assert node.model_buffer.live.tobytes() == mean.tobytes()
         np.testing.assert_array_equal(view_of(node.model_buffer), model)
         assert node.sent_bytes <= 3 * mean.nbytes
