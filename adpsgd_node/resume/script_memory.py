@@ -180,6 +180,8 @@ class ScriptMemory:
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
+        self._has_past = stored is not None or bool(self._files and self._files.earlier)
+        """Whether an earlier start has left data or files."""
         self._better: BetterModels | None = None
         if self._files is not None:
             self._better = BetterModels(self._files.folder, self._stored.values, self._files.problems)
@@ -240,7 +242,10 @@ class ScriptMemory:
             return
         always |= host.header.save_state > self.request
         self.request, self.is_due = host.header.save_state, False
-        if files is None or not host.leads or self.is_catching_up or (self._has_finished and not self._of_trainer):
+        if files is None or not host.leads or (self._has_finished and not self._of_trainer):
+            return
+        # A late script that gets no earlier data or files back goes on with what it finds while it catches up.
+        if self.is_catching_up and (self._has_past or not files.shared.isdisjoint(files.record.in_training)):
             return
         free_s, share = URGENT_BUDGET if self._is_urgent else BUDGET
         if not always and self._spent_s > free_s + share * (began_s - self._began_s):

@@ -8,7 +8,7 @@ there, a script gets one of these until its next step:
 |---------------------------|--------------------------------------------------------------------------------|
 | level with the run        | the mean of all nodes' models (`agreement/`), or its own if no round comes about |
 | behind, as after a late start | the newest model up to that position that the scripts have kept            |
-| before the first of these | its own initial weights, whose files are removed                               |
+| before the first of these | its own initial weights, whose files are removed; or else that first one       |
 
 So a late script finds the run's best model by its own validations, with the true score.
 
@@ -44,6 +44,7 @@ from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.source.frames import script_frames
 from adpsgd_node.trainer.agreement.flat_weights import Counterparts, fill, flattened
 from adpsgd_node.trainer.agreement.kept_models import KeptModels
+from adpsgd_node.trainer.agreement.requests import Requests
 from adpsgd_node.trainer.agreement.routine_uses import RoutineUses
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
@@ -100,6 +101,7 @@ class ModelUses:
         self._trains_since = self._announced_s = time.monotonic()
         self._trained_s = 0.0
         """The time outside pauses since the last one that was tried."""
+        self._is_first_pause = True
         self._lone_step = -1
         """The step after which the script has validated without another node, and so keeps its own model."""
         self._announced_step = 0
@@ -187,7 +189,7 @@ class ModelUses:
         pause, self._pause, self.is_in_pause = self._pause, None, False
         if pause is None:
             return
-        loop = self._loop
+        loop, self._is_first_pause = self._loop, False
         if pause.own_average is not None:
             fill(self._replica.exchanged, pause.own_average[0], self._starts, pause.own_average[1])
         if pause.shows_model:
@@ -211,8 +213,9 @@ class ModelUses:
             pause.had[is_average] = KeptModel(number, steps)
             self.common_at = 0 if self._has_lacked_kept else pause.position
             return
-        is_catching_up = not loop.steps.made or loop.has_fallen_behind
-        if is_catching_up and behind > spread:
+        # A script that has just joined may come too late for a round, although it is hardly behind.
+        is_new = not loop.steps.made or (self._is_first_pause and loop.has_donor)
+        if behind > (0 if is_new else spread) and (is_new or loop.has_fallen_behind):
             if may_replace and not (loop.memory.is_repeating or loop.has_trained_alone):
                 self._show_kept(pause, weights)
         elif not loop.memory.is_repeating:
@@ -317,7 +320,7 @@ class ModelUses:
     def has_unseen(self) -> bool:
         """Return whether a script that catches up has yet to validate a kept model. All ranks must call this."""
         loop = self._loop
-        if loop.steps.made or loop.steps.detached:
+        if (loop.steps.made and not loop.has_fallen_behind) or loop.steps.detached:
             return False
         return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))
 
@@ -334,7 +337,7 @@ class ModelUses:
                 is_shown = pause.shows_model = self._agreement.show(model, name)
         if is_shown:
             pause.had[is_average] = model
-            loop.memory.has_true_score = True
+            loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)
             self._explain()
         self._has_lacked_kept |= not (is_shown or is_average)
         self.common_at = 0 if self._has_lacked_kept else pause.position
@@ -348,15 +351,26 @@ class ModelUses:
         known = {
             model for model in (*kept.models, *requests.kept_by_peers()) if is_of_average(model.round) == is_average
         }
-        for model in sorted((one for one in known if one.round < round_at(position + 1)), reverse=True):
-            if model in kept:
-                kept.await_files()
-                return model, name_of(model)
-            if model != self._fetched:
-                self._fetched = model if requests.fetch(model) else None
-            if model == self._fetched:
-                return model, FETCHED_FILE
-        return (_INITIAL, INITIAL_FILE) if known and self._has_initial_file(kept.folder) else (None, "")
+        end = round_at(position + 1)
+        earlier, later = (
+            sorted(one for one in known if one.round < end),
+            sorted(one for one in known if one.round >= end),
+        )
+        for model in (*reversed(earlier), *[_INITIAL] * bool(known), *later):
+            if name := self._file_of(model, kept, requests):
+                return model, name
+        return None, ""
+
+    def _file_of(self, model: KeptModel, kept: KeptModels, requests: Requests) -> str:
+        """Return the name of a file with this model; empty if the node cannot get it."""
+        if model == _INITIAL:
+            return INITIAL_FILE if self._has_initial_file(kept.folder) else ""
+        if model in kept:
+            kept.await_files()
+            return name_of(model)
+        if model != self._fetched:
+            self._fetched = model if requests.fetch(model) else None
+        return FETCHED_FILE if model == self._fetched else ""
 
     def _has_initial_file(self, folder: Path) -> bool:
         """Write the script's initial weights, unless these could replace a file that has trained ones."""

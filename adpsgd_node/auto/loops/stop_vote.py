@@ -40,7 +40,10 @@ class StopVote:
 
     def stops(self, file: str, line: int) -> bool:
         """Return whether the script is to leave its loop by this test, once the votes have ended the run."""
-        return self._way_out(file, line) is not None and not self._loop.memory.is_catching_up
+        loop = self._loop
+        if self._way_out(file, line) is None or loop.memory.is_catching_up:
+            return False
+        return loop.rank.count > 1 or loop.uses is None or not loop.uses.has_unseen()  # one rank alone may ask
 
     def loop_ended(self) -> None:
         """Record for the daemon whether votes have ended the run, so that an edit of the script continues it."""

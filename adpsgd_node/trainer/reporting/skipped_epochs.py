@@ -34,7 +34,7 @@ class SkippedEpochs:
         seconds = len(epochs) * pause_s
         if epochs and not self._has_reported:
             self._has_reported, why = True, self._obstacle and f", as {self._obstacle}"
-            inform(f"{_skips(epochs, seconds)}. It replays their other work with the run's present model{why}")
+            inform(f"{_skips(epochs, seconds)}. It replays their other work{why}")
         effects = [f"takes about {_duration(seconds)}"] * (seconds > LONG_S)
         effects += [f"may send false values for these epochs to {name}" for name in TRACKERS if name in sys.modules][:1]
         if epochs and effects and not self._has_advised:
