@@ -115,8 +115,7 @@ class MissedEpochs:
         if first >= epoch or loop.has_trained_alone:
             return False
         # The kept models include the best one only if a score shows which that is.
-        has_had_common = loop.uses is not None and loop.uses.common_at > first * loop.epoch_samples
-        if has_had_common and self.script_keeps_best(has_saved=True):
+        if loop.agreement.common_at > first * loop.epoch_samples and self.script_keeps_best(has_saved=True):
             self._end = epoch
             return False
         if self.gaps and (self.gaps[-1].stop == first or len(self.gaps) == MAX_GAPS):

@@ -137,8 +137,6 @@ class UseWatcher(Protocol):
 
     is_in_pause: bool
     """Whether the script has used its model since its last step."""
-    common_at: int
-    """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked a kept one."""
 
     def ahead_of_use(self) -> None:
         """Note the end of an epoch, after which the script may use its model. All ranks call this."""

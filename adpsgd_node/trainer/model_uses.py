@@ -85,7 +85,6 @@ class ModelUses:
 
     def __init__(self, loop: Loop) -> None:
         self.is_in_pause = False
-        self.common_at = 0
         self.expected = 0
         """The position of the next use, if that follows at the same interval as the last one."""
         self.announce_at_step = 1
@@ -152,8 +151,14 @@ class ModelUses:
     def after_step(self) -> None:
         """Give several ranks the model for a use that is expected after this step. All ranks must call this."""
         loop = self._loop
-        if loop.rank.count > 1 and loop.on_all_ranks(lambda: loop.driver.position() == self.expected):
+        if loop.rank.count > 1 and loop.on_all_ranks(self._expects_use):
             self.ahead_of_use()
+
+    def _expects_use(self) -> bool:
+        position, size = self._loop.driver.position(), self._loop.epoch_samples
+        # A prefetching thread may end a pass before the script has made its dry steps.
+        ends_epoch = size > 0 and not position % size and not self._loop.driver.counts_steps
+        return position == self.expected or (ends_epoch and not self._loop.steps.made)
 
     def ahead_of_use(self) -> None:
         loop = self._loop
@@ -211,7 +216,7 @@ class ModelUses:
         spread = spread_of(loop.nodes())
         if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
             pause.had[is_average] = KeptModel(number, steps)
-            self.common_at = 0 if self._has_lacked_kept else pause.position
+            self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
         is_new = not loop.steps.made or (self._is_first_pause and loop.has_donor)
@@ -340,7 +345,7 @@ class ModelUses:
             loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)
             self._explain()
         self._has_lacked_kept |= not (is_shown or is_average)
-        self.common_at = 0 if self._has_lacked_kept else pause.position
+        self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
 
     def _choose_kept(self, position: int, *, is_average: bool) -> tuple[KeptModel | None, str]:
         """Return the model for a missed validation with the name of its file, or else None. For rank 0."""

@@ -449,6 +449,7 @@ class PlainDriver(EpochDriver):
         if self._leaving is not None and self._rounds is not None and self.in_trainer():
             reading = self._latest_reading = self._reading if at_join else place_of_reading()
             self.pass_is_elsewhere = bool(self._training_readings) and reading not in self._training_readings
+            ITERATIONS.only_looks = self.pass_is_elsewhere
             if not self._rounds.is_over_steps(reading):
                 self._leaving.first_batch(this, at_join=at_join, is_elsewhere=self.pass_is_elsewhere)
             if not self.pass_is_elsewhere:

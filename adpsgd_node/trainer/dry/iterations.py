@@ -84,6 +84,8 @@ class Iterations:
         self.watch_calls: Callable[[Call], None] | None = None
         """Gets each outermost call of a module with gradients, before that is computed or repeated."""
         self.on_use: UseListener | None = None
+        self.only_looks = False
+        """Whether the script has a batch of its training data for which no backward pass is expected."""
         self.tells_calls = True
         """Whether `on_use` gets the calls up to the end of the next step. It always gets the copies."""
         self.on_new_module: Callable[[nn.Module], None] | None = None
@@ -230,7 +232,7 @@ class Iterations:
         site = (*site, has_gradients)
         is_evaluation = call.module is not None and not (has_gradients and call.module.training)
         self.evaluations += is_evaluation
-        may_be_use = self.awaits_call and self.tells_calls
+        may_be_use = (self.awaits_call or self.only_looks) and self.tells_calls
         if has_gradients and call.module is not None:
             if self.awaits_call:
                 self.awaits_call = False
@@ -266,7 +268,7 @@ class Iterations:
 
     def weights_are_taken(self, site: Site, module: nn.Module) -> None:
         """Note that the script asks for a module's `state_dict`, or copies or pickles the module."""
-        if self.awaits_call and threading.get_ident() == self._thread:
+        if (self.awaits_call or self.only_looks) and threading.get_ident() == self._thread:
             self._tell_use(site[1:], module, copies=True)
 
     def _tell_use(self, site: Site, module: nn.Module, *, copies: bool) -> None:
@@ -346,7 +348,7 @@ class Iterations:
                 self.calls.budget.after_backward()
         finally:
             self.is_passing, self._is_in_backward = was_passing, False
-        self.awaits_call = True
+        self.awaits_call, self.only_looks = True, False
         if self.listener is not None:
             self.listener.after_backward(sites)
 

@@ -155,7 +155,8 @@ def load_copy(model: nn.Module, fd: int) -> None:
         for tensor, at in places:
             if tensor.numel():
                 stored = torch.frombuffer(memory, dtype=tensor.dtype, count=tensor.numel(), offset=at)
-                tensor.detach().copy_(stored.view(tensor.shape))
+                # A GAN joins between the generator's forward and backward pass, which checks the tensor's version.
+                tensor.data.copy_(stored.view(tensor.shape))
 
 
 def _size(places: Sequence[tuple[torch.Tensor, int]]) -> int:
