@@ -57,7 +57,7 @@ class EpochAgreement:
         self.count = 0
         """The agreements so far."""
         self.common_at = 0
-        """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked a kept one."""
+        """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked one."""
         self.on_agreed: list[Callable[[AgreedModel], None]] = []
         """Called on rank 0 when the script's model has become one that all scripts have at this position."""
         self.saved: Callable[[], int] = lambda: 0
