@@ -114,8 +114,9 @@ class MissedEpochs:
             first = max(first, loop.passes.first_epoch)
         if first >= epoch or loop.has_trained_alone:
             return False
-        # The kept models include the best one only if a score shows which that is.
-        if loop.agreement.common_at > first * loop.epoch_samples and self.script_keeps_best(has_saved=True):
+        # If the nodes cannot keep all models, they keep the best one only if a score shows which that is.
+        has_had_kept = loop.agreement.common_at > first * loop.epoch_samples
+        if has_had_kept and (not loop.agreement.may_have_dropped or self.script_keeps_best(has_saved=True)):
             self._end = epoch
             return False
         if self.gaps and (self.gaps[-1].stop == first or len(self.gaps) == MAX_GAPS):

@@ -244,8 +244,7 @@ class ScriptMemory:
         self.request, self.is_due = host.header.save_state, False
         if files is None or not host.leads or (self._has_finished and not self._of_trainer):
             return
-        # A late script that gets no earlier data or files back goes on with what it finds while it catches up.
-        if self.is_catching_up and (self._has_past or not files.shared.isdisjoint(files.record.in_training)):
+        if self.is_catching_up and not self._keeps_what_it_finds(files):
             return
         free_s, share = URGENT_BUDGET if self._is_urgent else BUDGET
         if not always and self._spent_s > free_s + share * (began_s - self._began_s):
@@ -256,6 +255,13 @@ class ScriptMemory:
             with self._reading_script():
                 self._store(files, epoch)
             self._spent_s += time.monotonic() - began_s
+
+    def _keeps_what_it_finds(self, files: KeptFiles) -> bool:
+        """Return whether a script that catches up gets no earlier data or files back, and has a known place."""
+        if self._has_past or not files.shared.isdisjoint(files.record.in_training):
+            return False
+        point = self._host.point()
+        return point.step > 0 or point.epoch >= 0
 
     def _store(self, files: KeptFiles, epoch: int | None) -> None:
         variables, last, point = self._variables, self._last, self._host.point()

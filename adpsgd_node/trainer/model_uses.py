@@ -19,6 +19,7 @@ each epoch, and where the script's interval of validation leads to expect one.
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import time
 from collections.abc import Iterator
@@ -37,7 +38,7 @@ from adpsgd_node.checkpoint.kept_file import (
     read_vector,
     write_vector,
 )
-from adpsgd_node.core.epoch_agreement.message import ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
+from adpsgd_node.core.epoch_agreement.message import MAX_KEPT, ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
 from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer.base import Vector
@@ -212,7 +213,8 @@ class ModelUses:
         loop, is_average = self._loop, bool(weights)
         number = round_at(pause.position, earlier=len(pause.had), of_average=is_average)
         pause.had[is_average] = None
-        behind = self._steps_behind(pause.position)
+        measure = functools.partial(self._steps_behind, pause.position)
+        behind = loop.on_all_ranks(measure) if may_replace else measure()
         spread = spread_of(loop.nodes())
         if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
             pause.had[is_average] = KeptModel(number, steps)
@@ -220,17 +222,20 @@ class ModelUses:
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
         is_new = not loop.steps.made or (self._is_first_pause and loop.has_donor)
-        if behind > (0 if is_new else spread) and (is_new or loop.has_fallen_behind):
-            if may_replace and not (loop.memory.is_repeating or loop.has_trained_alone):
+        may_show = may_replace and not (loop.memory.is_repeating or loop.has_trained_alone)
+        # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
+        is_passed = may_show and is_new and behind <= FAR_SPREADS * spread and self._peer_has_kept(number)
+        if is_passed or (behind > (0 if is_new else spread) and (is_new or loop.has_fallen_behind)):
+            if may_show:
                 self._show_kept(pause, weights)
         elif not loop.memory.is_repeating:
             pause.had[is_average] = KeptModel(number, loop.host.agreement.batch_count())
             if loop.nodes() == 1 and not is_average:
                 self._agreement.note_model(number)
 
-    def _steps_behind(self, position: int) -> float:
+    def _steps_behind(self, position: int) -> int:
         run, steps = self._loop.run(), self._loop.steps
-        return (run.progress - run.unearned - position) * steps.scale / steps.usual_samples()
+        return max(0, math.ceil((run.progress - run.unearned - position) * steps.scale / steps.usual_samples()))
 
     @contextlib.contextmanager
     def _replacing(self) -> Iterator[None]:
@@ -329,6 +334,15 @@ class ModelUses:
             return False
         return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))
 
+    def _peer_has_kept(self, number: int) -> bool:
+        """Return whether another script has kept the model of this round. All ranks must call this."""
+        requests = self._requests
+        return bool(
+            self._loop.on_all_ranks(
+                lambda: requests is not None and any(one.round == number for one in requests.kept_by_peers(anew=True))
+            )
+        )
+
     def _show_kept(self, pause: _Pause, weights: Counterparts) -> None:
         """Give the script what it would have kept up to here, in place of a model that is newer than its position."""
         loop, is_average = self._loop, bool(weights)
@@ -356,6 +370,7 @@ class ModelUses:
         known = {
             model for model in (*kept.models, *requests.kept_by_peers()) if is_of_average(model.round) == is_average
         }
+        self._agreement.may_have_dropped |= len(known) >= MAX_KEPT
         end = round_at(position + 1)
         earlier, later = (
             sorted(one for one in known if one.round < end),

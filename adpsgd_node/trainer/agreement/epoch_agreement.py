@@ -58,6 +58,8 @@ class EpochAgreement:
         """The agreements so far."""
         self.common_at = 0
         """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked one."""
+        self.may_have_dropped = False
+        """Whether the nodes keep as many models as they can, so that the scripts may hold further ones."""
         self.on_agreed: list[Callable[[AgreedModel], None]] = []
         """Called on rank 0 when the script's model has become one that all scripts have at this position."""
         self.saved: Callable[[], int] = lambda: 0
