@@ -278,6 +278,29 @@ async def test_scripts_that_leave_their_loops_in_another_way_end_the_run_without
 
 
 @pytest.mark.slow
+async def test_the_patience_of_an_object_is_not_taken_for_the_length_of_the_run(nodes: Nodes) -> None:
+    loop = """
+class Stopper:
+    best, waited = 5, 0
+    def note(self, loss):
+        if loss < self.best:
+            self.best, self.waited = loss, 0
+        else:
+            self.waited += 1
+stopper = Stopper()
+for epoch in range(6):
+    train()
+    tell("seen", digest())
+    stopper.note([6, 6, 4, 3, 2, 1][epoch])
+    if stopper.waited >= 3:
+        break
+"""
+    (node,) = await together(nodes, OPTIMIZER + loop, "a")
+    await ended([node])
+    assert len(set(told(node, "seen"))) == 6
+
+
+@pytest.mark.slow
 async def test_an_edit_continues_a_run_that_early_stopping_has_finished(nodes: Nodes) -> None:
     code = OPTIMIZER + STOPPING.format(loss=BEST_IN_EPOCH_1, test="waited >= 2")
     (first,) = await together(nodes, code, "a")
@@ -353,8 +376,8 @@ for epoch in range(3):
                 own.lerp_(value, 0.1)
         if (count := count + 1) % 25 == 0:
             with torch.no_grad():
-                tell("seen", net(inputs[:64]).sum().item())
-                tell("average", average(inputs[:64]).sum().item())
+                tell("seen", net(inputs[:64]).abs().sum().item())
+                tell("average", average(inputs[:64]).abs().sum().item())
 """
 
 

@@ -7,7 +7,7 @@ out from how it grows between two readings.
 from __future__ import annotations
 
 import ast
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass
 
 from adpsgd_node.auto.loops.stack import OpenLoop, Stack
@@ -79,11 +79,22 @@ class Count:
         """By how much the count plainly grows in each round of its loop; None if the source does not show that."""
         if isinstance(self.limit, range):
             return self.limit.step
-        inside = set(walk(loop.node for loop in self.stack.loops[self.stack.loops.index(self.loop) + 1 :]))
-        match [node for _, node in self._increments()]:
-            case [ast.AugAssign(_, ast.Add(), ast.Constant(1)) as only] if only not in inside:
-                return 1
+        match list(self._increments()):
+            case [(running, ast.AugAssign(_, ast.Add(), ast.Constant(1)) as only)]:
+                # An increment under a condition may count the validations without an improvement.
+                body = self.loop.node.body if running is self.loop.running else running.scope.node.body
+                return 1 if only in body else None
         return None
+
+    def may_count_patience(self, patience_tests: Collection[tuple[str, int]]) -> bool:
+        """Return whether the count may go back to 0, after it has grown evenly for a while.
+
+        patience_tests: file and line of the tests of the script's early stopping.
+        """
+        if isinstance(self.limit, range):
+            return False
+        is_tested = (self.loop.running.scope.file, self.limit.line) in patience_tests
+        return self.variable in reset([self.loop.node]) or (is_tested and self.growth_in_round is None)
 
     @property
     def is_raised_before_step(self) -> bool:

@@ -314,7 +314,7 @@ class PlainDriver(EpochDriver):
         self._pass_read = loop.passes.trained, began
         if not earlier:
             self._first_pass_read = loop.passes.trained
-        left = loops.read_pass(stack, loop.passes.trained, length)
+        left = loops.read_pass(stack, loop.passes.trained, length, loop.memory.patience_exits)
         # A script may leave each pass early. Its own checkpoint shows how long its loop was before a restart.
         each = (began - earlier_began) / (loop.passes.trained - earlier) if earlier else size / loop.steps.scale
         if left is None and not earlier and (saved := loop.restored.saved_progress):

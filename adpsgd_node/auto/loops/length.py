@@ -11,7 +11,7 @@ and a length is withdrawn as soon as a reading contradicts it.
 from __future__ import annotations
 
 import ast
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 
 from adpsgd_node.auto.loops.counts import Count, counts_in
@@ -111,11 +111,14 @@ class LoopLength:
         place = shown_place(count.loop.running.scope.file, count.loop.node.lineno)
         return Counter(variable=count.variable, place=place, shown=shown, steps_left=left)
 
-    def read_pass(self, stack: Stack, number: int, length: int) -> int | None:
+    def read_pass(
+        self, stack: Stack, number: int, length: int, patience_tests: Collection[tuple[str, int]]
+    ) -> int | None:
         """Return how many passes follow the present one; None if that is not plain. Call it in a pass's first step.
 
         number: counts the training passes.
         length: the batches in a pass.
+        patience_tests: see `Count.may_count_patience`.
         """
         around = stack.loops[: -1 if self.depth is None else self.depth]
         # A loop in between may have another length in each round, as one over the epochs of a stage has.
@@ -125,7 +128,9 @@ class LoopLength:
         counts_batches = self.has_pass_in_each_round and length in (len(inner), inner.stop - inner.start)
         is_direct = not around[1:] and (self.depth is not None or counts_batches)
         ends = []
-        for count in (count for count in counts_in(stack, self._ranges) if count.is_of_outermost_loop):
+        for count in counts_in(stack, self._ranges):
+            if not count.is_of_outermost_loop or count.may_count_patience(patience_tests):
+                continue
             growth = self._growth_in_pass(count, number)
             if growth is None and is_direct:
                 growth = count.growth_in_round

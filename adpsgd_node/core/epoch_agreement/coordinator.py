@@ -29,7 +29,10 @@ class _Entry:
     def is_coming_to(self, arrival: Report) -> bool:
         own = self.report
         is_before = own.or_later and NO_ROUND < own.round < arrival.round < FINAL_ROUND and not self.is_overdue
-        return (own.round == arrival.round or is_before) and own.schema == arrival.schema and not own.has_arrived
+        # The round for a moving average follows that for the model before the node can send a further report.
+        is_on_its_way = is_before and not self.is_waiting
+        is_due = own.round == arrival.round and not own.has_arrived
+        return (is_due or is_on_its_way) and own.schema == arrival.schema
 
     @property
     def is_waiting(self) -> bool:

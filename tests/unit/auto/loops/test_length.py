@@ -227,6 +227,28 @@ def test_the_target_is_the_number_of_epochs_where_that_is_plain(counted: Counted
     assert not counted.script.no_op_steps
 
 
+PATIENCE = {
+    "under a condition": "if loss < best: best, waited = loss, 0\n    else: waited += 1",
+    "in each epoch": "waited += 1\n    if loss < best: best, waited = loss, 0",
+}
+
+
+@pytest.mark.parametrize("counts", PATIENCE.values(), ids=PATIENCE)
+def test_patience_is_not_taken_for_the_number_of_epochs(counted: CountedScript, counts: str) -> None:
+    source = f"""
+best, waited = 5, 0
+for loss in [6, 6, 4, 3, 2, 1]:
+    for batch in loader:
+        train()
+        note(script.header.script_target)
+    {counts}
+    if waited >= 3: break
+"""
+    counted.run(source, others=0, samples=10)
+    assert set(counted.noted) <= {0, 60}
+    assert counted.steps == 60
+
+
 @pytest.mark.parametrize("source", [EPOCHS["plain"][0], EPOCHS["while"][0]], ids=["for", "while"])
 def test_a_late_node_goes_through_the_trained_epochs_with_dry_steps(counted, source) -> None:
     counted.run(source.replace("3", "9"), samples=10, before=70)

@@ -75,6 +75,11 @@ def test_a_node_whose_next_validation_is_not_known_is_waited_for_once():
     assert coordinator.answer(arrives(A, 9)).nodes == 2
 
 
+def test_a_node_that_is_still_in_one_round_is_waited_for_in_the_next():
+    coordinator = coordinator_with(*(arrives(node, 4, or_later=True) for node in (A, B, C)), arrives(A, 7))
+    assert coordinator.answer(arrives(A, 7)) is None
+
+
 def test_nobody_waits_for_a_node_that_has_passed_the_round():
     coordinator = coordinator_with(may_come(C, 6), may_come(B, 1), arrives(A, 5), arrives(B, 5))
     assert coordinator.answer(arrives(A, 5)).nodes == 2
