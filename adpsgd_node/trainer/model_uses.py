@@ -1,4 +1,4 @@
-"""Let all scripts validate and save the same model, wherever they use it between two steps.
+"""Give all scripts the same model wherever they validate or save between two steps.
 
 A *use* is a call of the model without gradients, its `state_dict`, or a copy of it; the same holds for a moving
 average. Scripts that make all their iterations use their models at the same *positions* of the run. At the first use
@@ -121,8 +121,9 @@ class ModelUses:
         loop, steps = self._loop, self._loop.steps
         step = steps.tried + steps.dry
         is_lone_rank = loop.rank.count == 1
-        is_plain = is_lone_rank and self._pause is None and not copies and steps.made and not loop.has_fallen_behind
-        if is_plain and loop.nodes() == 1:
+        only_validates = self._pause is None and not copies
+        is_level = steps.made > 0 and not loop.has_fallen_behind
+        if is_lone_rank and only_validates and is_level and loop.nodes() == 1:
             self._lone_step, ITERATIONS.tells_calls = step, False
             return
         if steps.detached or self._routine.is_routine(site, step):
@@ -225,7 +226,8 @@ class ModelUses:
         may_show = may_replace and not (loop.memory.is_repeating or loop.has_trained_alone)
         # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
         is_passed = may_show and is_new and behind <= FAR_SPREADS * spread and self._peer_has_kept(number)
-        if is_passed or (behind > (0 if is_new else spread) and (is_new or loop.has_fallen_behind)):
+        is_behind = behind > 0 if is_new else loop.has_fallen_behind and behind > spread
+        if is_passed or is_behind:
             if may_show:
                 self._show_kept(pause, weights)
         elif not loop.memory.is_repeating:

@@ -1,4 +1,4 @@
-"""A script that keeps its best model is warned if its node has missed epochs, with a machine that has had them."""
+"""Without kept models, a late script with a best model is warned of its missed epochs, and told who has had them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ KEEPS = {
 async def test_only_a_late_script_with_a_best_model_is_warned(nodes: Nodes, keeps: str) -> None:
     (path := nodes.folder / "train.py").write_text(SCRIPT.format(keeps=KEEPS[keeps][0], ends=KEEPS[keeps][1]))
     gate = nodes.folder / "both-train"
-    script, options = [str(path), str(gate)], ["--auto", "--max-restarts=0"]
+    script, options = [str(path), str(gate)], ["--auto", "--max-restarts=0", "--no-agree-on-epochs"]
     first = nodes.start("first", *options, script=script)
     await first.says("has ended epoch 3")
     late = nodes.start("late", *options, script=script, seeds=[(await first.up()).self_member.address])

@@ -1,4 +1,4 @@
-"""Tell peers which models this node's script has kept, and give a script that catches up those of its peers."""
+"""List the models that this node's script has kept for its peers, and fetch theirs for a script that catches up."""
 
 from __future__ import annotations
 
