@@ -126,7 +126,8 @@ class ModelUses:
         if is_lone_rank and only_validates and is_level and loop.nodes() == 1:
             self._lone_step, ITERATIONS.tells_calls = step, False
             return
-        if steps.detached or self._routine.is_routine(site, step):
+        may_validate = loop.place.earlier_steps > 0 and (self._pause is not None or not copies)
+        if steps.detached or self._routine.is_routine(site, step, may_validate=may_validate):
             return
         pause = self._pause
         weights = pause.modules[id(module)] if pause and id(module) in pause.modules else self._weights_of(module)

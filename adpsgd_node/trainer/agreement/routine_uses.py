@@ -19,10 +19,13 @@ class RoutineUses:
         self._seen: RecentDict[Hashable, tuple[int, int]] = RecentDict(MAX_SITES)
         """For each place: the latest step, and a bit for that step and each of the three before it."""
 
-    def is_routine(self, site: Hashable, step: int) -> bool:
-        """Note a use after a step, and return whether that place has had one after two of the three steps before."""
+    def is_routine(self, site: Hashable, step: int, *, may_validate: bool = False) -> bool:
+        """Note a use after a step, and return whether that place has had one after two of the three steps before.
+
+        may_validate: whether a validation may be due after one of the first steps, as in the middle of a run.
+        """
         last, bits = self._seen.get(site, (0, 0))
         if last != step:
             bits = (bits << min(step - last, 4)) & _LAST_THREE | 1
             self._seen[site] = step, bits
-        return step <= FIRST_STEPS or (bits & _LAST_THREE).bit_count() >= 2
+        return step <= (0 if may_validate else FIRST_STEPS) or (bits & _LAST_THREE).bit_count() >= 2

@@ -24,3 +24,7 @@ def test_a_routine_use_does_not_hide_a_validation_in_the_same_step():
     uses = RoutineUses()
     assert all(uses.is_routine("average", step) for step in range(1, 11))
     assert not uses.is_routine("validation", 10)
+
+
+def test_a_script_that_begins_in_the_middle_of_a_run_may_validate_after_its_first_step():
+    assert not RoutineUses().is_routine("validation", 1, may_validate=True)
