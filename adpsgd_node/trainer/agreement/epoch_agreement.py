@@ -54,8 +54,6 @@ class EpochAgreement:
     def __init__(self, host: AgreementHost, on_all_ranks: Callable[[Callable[[], int]], int]) -> None:
         """on_all_ranks: calls a function on rank 0, and returns its result on each rank."""
         self.is_on = host.is_on
-        self.count = 0
-        """The agreements so far."""
         self.common_at = 0
         """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked one."""
         self.may_have_dropped = False
@@ -129,7 +127,7 @@ class EpochAgreement:
     def before_finish(self) -> None:
         """Note that the script has made its last step."""
         if (requests := self._host.requests) is not None:
-            requests.announce(FINAL_ROUND) if self.count else requests.announce_none()
+            requests.announce(FINAL_ROUND) if self.is_on else requests.announce_none()
 
     def agree_on_final_model(self) -> None:
         """Make the final models equal bit for bit, on rank 0. The final averaging only brings them close."""
@@ -162,7 +160,6 @@ class EpochAgreement:
             with host.uninterrupted():
                 is_whole = requests.take(lambda: self._load(steps))
         if is_whole:
-            self.count += 1
             self._note(agreed if agreed.is_final else replace(agreed, key=number))
         return steps
 
@@ -187,7 +184,6 @@ class EpochAgreement:
             with host.uninterrupted():
                 if not requests.show(name, lambda: self._load(model.steps)):
                     return 0
-            self.count += 1
             self.note_model(model.round)
             return 1 + model.steps
 
