@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
-from adpsgd_node.core.membership.member import MemberState, Phase
+from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.wire.admin import Status
 from support import ending_trainer
 from support.command import command
@@ -77,14 +77,13 @@ async def test_one_vote_of_three_does_not_end_the_run_and_a_second_does(nodes: N
 
 
 @pytest.mark.slow
-async def test_a_node_that_asked_alone_trains_on_when_the_others_are_gone(nodes: Nodes) -> None:
+async def test_a_node_that_asked_alone_stops_when_the_other_is_dead_and_leaves_the_run_open(nodes: Nodes) -> None:
     other, asks = await start(nodes, [(), ("--vote", "--end-after=50")], FAR)
     await asks.says("all nodes train on until the scripts of most nodes")
     other.signal(signal.SIGKILL)
-    await asks.sees("n0", MemberState.DEAD)
-    before = (await asks.training()).step
-    status = await asks.wait_for(lambda s: s.step > before + 100, "further steps")
-    assert status.samples_target == 100_000_000
+    assert await asks.ended() == 0, asks.text()
+    assert "The run stays open" in asks.text()
+    assert "of its target of 100000000" in asks.text()
 
 
 @pytest.mark.slow
