@@ -257,7 +257,8 @@ class Loop:
 
     def _begin_iteration(self, is_dry: bool) -> None:
         assert self._dry_cost is not None, "see `make_all_iterations`"
-        if not is_dry and self.uses is not None and self.uses.is_in_pause:
+        # A validation may follow a look at the training data, and several ranks cannot get its model a second time.
+        if self.uses is not None and self.uses.is_in_pause and not (is_dry or ITERATIONS.only_looks):
             self.uses.end_pause()
         if is_dry and self._is_between_real_steps and not self.rank.index:
             self._dry_cost.begin()
