@@ -258,7 +258,7 @@ class ScriptMemory:
 
     def _keeps_what_it_finds(self, files: KeptFiles) -> bool:
         """Return whether a script that catches up gets no earlier data or files back, and has a known place."""
-        if self._has_past or not files.shared.isdisjoint(files.record.in_training):
+        if self._has_past or not files.record.is_complete or not files.shared.isdisjoint(files.record.in_training):
             return False
         point = self._host.point()
         return point.step > 0 or point.epoch >= 0

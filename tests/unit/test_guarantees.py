@@ -18,7 +18,7 @@ CITED = {
     "No step waits": [
         "test_guarantees.py::test_steps_go_on_while_the_daemon_is_stopped",
     ],
-    "Nodes that agree on an epoch's model have the same one": [
+    "Nodes that agree on a model have the same one": [
         "test_epoch_agreement.py::test_all_scripts_validate_one_model_keep_the_same_best_one_and_stop_together",
     ],
     "Exchanges keep the sum of all models": [

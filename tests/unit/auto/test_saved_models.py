@@ -29,8 +29,8 @@ class Script:
     def __init__(self) -> None:
         self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
         self.node = SimpleNamespace(step=7, _result=None, _on_agreed=[], progress=SimpleNamespace(fraction=1.0))
-        self.agreement = SimpleNamespace(on_agreed=[], model=None)
-        self.node._loop = SimpleNamespace(agreement=self.agreement)
+        self.agreement = SimpleNamespace(on_agreed=[], model=None, is_on=True)
+        self.node._loop = SimpleNamespace(agreement=self.agreement, place=SimpleNamespace(earlier_steps=0))
         self.said: list[str] = []
         self.has_loaded = False
         self.saved.watch(self.node, self.model)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from oracle.exact.judge import judge
-from oracle.exact.plan import BATCH, ExactPlan, draw_exact
+from oracle.exact.plan import BATCH, ExactPlan, draw_exact, draw_with_best
 from oracle.exact.script import files
 from oracle.exact.trial import Trial
 from oracle.spelling import SCRIPT
@@ -29,7 +29,8 @@ def notes_of(part: int, parts: int) -> Notes:
         notes += [{"kind": "backward", "rows": batch["rows"]}] * is_real
         notes += [{"kind": "update", "rows": batch["rows"], "rate": rate, "weight": 1}] * is_real
         if (key + 1) % PLAN.length == 0:
-            notes += [{"kind": kind, "key": key, "seen": {}, "weights": [0]} for kind in ("validation", "save")]
+            values = {"key": key, "seen": {}, "weights": [0], "is_initial": False}
+            notes += [{"kind": kind, **values} for kind in ("validation", "save")]
     return [{"rank": 0, "at": 0, **note} for note in (*notes, {"kind": "end", "weights": [0]})]
 
 
@@ -85,7 +86,9 @@ def test_a_restart_goes_on_in_the_interrupted_epoch(first: int, words: str) -> N
 
 def test_two_hundred_seeds_have_each_habit_and_are_valid_python() -> None:
     plans = [draw_exact(seed) for seed in range(200)]
+    with_best = [draw_with_best(seed) for seed in range(200)]
     for field in fields(ExactPlan):
-        assert sum(getattr(plan, field.name) != field.default for plan in plans) >= 5, field.name
-    for plan in plans:
+        drawn = with_best if field.name in ("keeps", "best_at", "patience") else plans
+        assert sum(getattr(plan, field.name) != field.default for plan in drawn) >= 5, field.name
+    for plan in plans + with_best:
         compile(files(plan)[SCRIPT], SCRIPT, "exec")
