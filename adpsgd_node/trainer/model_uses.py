@@ -342,7 +342,9 @@ class ModelUses:
         requests = self._requests
         return bool(
             self._loop.on_all_ranks(
-                lambda: requests is not None and any(one.round == number for one in requests.kept_by_peers(anew=True))
+                lambda: (
+                    requests is not None and any(one.round == number for one in requests.kept_by_peers(refresh=True))
+                )
             )
         )
 

@@ -345,7 +345,7 @@ class KeptFiles:
         return list(changed)
 
     def take_written(self) -> list[str]:
-        """Return the files that the script has written anew, or renamed, since the last call."""
+        """Return the files that the script has written or renamed since the last call."""
         with self._lock:
             written, self._written = self._written, {}
         return list(written)

@@ -131,9 +131,9 @@ class Requests:
 
     # Kept models. A script that catches up trains nothing meanwhile, so these waits have no budget.
 
-    def kept_by_peers(self, *, anew: bool = False) -> list[KeptModel]:
+    def kept_by_peers(self, *, refresh: bool = False) -> list[KeptModel]:
         """Return the models that the scripts of other nodes have kept, the oldest first."""
-        if anew or time.monotonic() > self._listed[0] + LISTED_S:
+        if refresh or time.monotonic() > self._listed[0] + LISTED_S:
             numbers = self._table.kept if self._ask(Stage.LIST, math.inf) else ()
             models = map(KeptModel, numbers[::2], numbers[1::2])
             self._listed = time.monotonic(), [model for model in models if model.round]
