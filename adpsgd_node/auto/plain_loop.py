@@ -402,7 +402,7 @@ class ScriptWatch:
         if len(zipped) > 1:
             loader, iterate, handed = zipped[0].loader, zipped[0].iterate, zipped[0].handed
         if any(value is early for early in passes for value in vars(script_loader(loader)).values()):
-            check_epochs(loader)
+            check_epochs(script_loader(loader))
         around_pass = zipped[0].around if zipped else []
         loop = self._join_run(optimizers, loader, around_pass)
         loop.place.around_pass = around_pass

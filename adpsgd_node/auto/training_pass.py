@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 
 from adpsgd_node.auto.early_pass import EarlyPass
+from adpsgd_node.auto.loader_snapshot import script_loader
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.loops import range_bounds, rounds_of
 from adpsgd_node.source.syntax import is_at_header
@@ -29,7 +30,7 @@ def enclosing_pass(passes: Sequence[EarlyPass]) -> EarlyPass | None:
             ]
             if of_loop:
                 # A generator around the loader may mix noise in by `next`. And the shortest loader ends a `zip`.
-                return min(of_loop, key=lambda early: (not early.is_looped_over, length_of(early.loader) or math.inf))
+                return min(of_loop, key=lambda early: (not early.is_looped_over, _batches_of(early.loader) or math.inf))
     return _counted_pass(passes, frames)
 
 
@@ -39,7 +40,7 @@ def _counted_pass(passes: Sequence[EarlyPass], frames: Sequence[Running]) -> Ear
     if running is None or not range_bounds(running.loops[-1]):
         return None
     rounds = rounds_of(running.loops[-1], running)
-    return next((early for early in passes if rounds and length_of(early.loader) == rounds), None)
+    return next((early for early in passes if rounds and _batches_of(early.loader) == rounds), None)
 
 
 def zipped_with(loader: object, passes: Sequence[EarlyPass]) -> list[EarlyPass]:
@@ -48,10 +49,15 @@ def zipped_with(loader: object, passes: Sequence[EarlyPass]) -> list[EarlyPass]:
     These read other data of the same length, whose rows may belong to those of the first.
     """
     data = getattr(loader, "dataset", None)
-    shape = length_of(data), length_of(loader)
+    shape = length_of(data), _batches_of(loader)
     found: dict[int, EarlyPass] = {}
     for early in passes:
-        has_shape = shape[0] is not None and (length_of(early.loader.dataset), length_of(early.loader)) == shape
+        has_shape = shape[0] is not None and (length_of(early.loader.dataset), _batches_of(early.loader)) == shape
         if early.loader is loader or (has_shape and early.loader.dataset is not data):
             found.setdefault(id(early.loader), early)
     return sorted(found.values(), key=lambda early: early.began)
+
+
+def _batches_of(loader: object) -> int | None:
+    """Return the length of a loader. A snapshot from within its `__init__` may lack what `__len__` reads."""
+    return length_of(script_loader(loader))

@@ -212,13 +212,28 @@ class SampleSharing:
         # Round up to whole groups of positions that must stay on one node. Peers cut what they give at multiples of
         # `protocol.batch`, so they never cut through a group.
         protocol.batch = -(-self._step_samples // header.assigned.group) * header.assigned.group
-        if (target := self._target() or None) != self._limit:
-            self._limit = target
-            self._driver.post(LimitChanged(target))
+        if (limit := self._present_limit(protocol)) != self._limit:
+            self._limit = limit
+            self._driver.post(LimitChanged(limit))
         if protocol.assignment.term and protocol.assignment.completed_offset < self._run.begun_at:
             self._driver.post(Heard(Gossip(Assignment(completed_offset=self._run.begun_at), ())))
         self._count_trained(protocol, header, now)
         self._assign(protocol, header, now)
+
+    def _present_limit(self, protocol: AssignmentProtocol) -> int | None:
+        """Return the position up to which samples are assigned; None if there is no limit.
+
+        Extra samples must not take the place of the script's own epochs, whose last samples may wait on a slow node.
+        So until those are trained, the nodes get only as many further samples as they have declared extra.
+        """
+        limit, own_epochs = self._target(), self._run.target_samples
+        if (
+            limit != own_epochs
+            and Ranges.of([(protocol.assignment.completed_offset, own_epochs)]) - protocol.all_trained
+        ):
+            earned = own_epochs + self._membership.swim.progress.totals().extra
+            return max(own_epochs, earned - earned % self._size % protocol.batch)
+        return limit or None
 
     def _begin(self, size: int, batch: int) -> None:
         """Start the protocol and its gossip, for a data set of `size` samples and steps of `batch` samples."""
@@ -315,8 +330,7 @@ class SampleSharing:
     def _most_steps_ahead(self, header: Header) -> int:
         """Return a limit for `_steps_ahead`. The first steps say little about the script's speed.
 
-        Near the run's end, the table shrinks. With the gain, that end is an estimate, and samples beyond the true one
-        would take the place of earlier ones that wait in another node's table.
+        Near the limit, the table shrinks, so that no node waits for the samples in another one's table.
         """
         made = self._counted // self._step_samples
         if self._limit is None or not self._live:

@@ -145,6 +145,8 @@ class ScriptMemory:
         """Whether the script has taken the best score of another node, whose best model's file it shares."""
         self.has_true_score = False
         """Whether the script has validated, since its last step, what it would have kept up to there."""
+        self.has_initial_score = False
+        """Whether its latest validation had its initial weights, whose files do not stay."""
         self.saves = 0
         """How often the script has changed a file, other than by appending."""
         self._host = host
@@ -259,6 +261,8 @@ class ScriptMemory:
     def _keeps_what_it_finds(self, files: KeptFiles) -> bool:
         """Return whether a script that catches up gets no earlier data or files back, and has a known place."""
         if self._has_past or not files.record.is_complete or not files.shared.isdisjoint(files.record.in_training):
+            return False
+        if self.has_initial_score:
             return False
         point = self._host.point()
         return point.step > 0 or point.epoch >= 0

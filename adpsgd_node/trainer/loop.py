@@ -174,7 +174,7 @@ class Loop:
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
-        self.place = ScriptPlace(self.steps, host.header, host.progress)
+        self.place = ScriptPlace(self.steps, host.header, host.view, host.progress)
         self.place.watch_saves(host.script_folder, training.fingerprint, restored.saved_epochs)
         self.driver = first_driver(self)
         """Owns the loop's start, target and end; see `drive_by`."""

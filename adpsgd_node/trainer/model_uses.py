@@ -76,6 +76,10 @@ class _Pause:
     """What the model (False) and the moving average (True) have become; None for weights that are not to be kept."""
     modules: dict[int, Counterparts | None] = field(default_factory=dict)
     """What each module that was used stands for, by its `id`; None for one that is neither of the two."""
+    rounds: int = 0
+    sites: set[Site] = field(default_factory=set)
+    batch_count: int = 0
+    """The value of BatchNorm's counters when the model was given its weights."""
     shows_model: bool = False
     own_average: tuple[Counterparts, Vector] | None = None
     """The moving average and its own values, while it has those of a kept one."""
@@ -96,8 +100,8 @@ class ModelUses:
         self._starts = [placement.start for placement in host.layout.placements]
         self._routine = RoutineUses()
         self._pause: _Pause | None = None
-        self._position = 0
-        """The position of the latest pause."""
+        self._position = self._step = self._expected_step = 0
+        """The position and the step of the latest pause. With an epoch's short batch, only the steps are regular."""
         self._trains_since = self._announced_s = time.monotonic()
         self._trained_s = 0.0
         """The time outside pauses since the last one that was tried."""
@@ -136,12 +140,20 @@ class ModelUses:
                 if is_lone_rank and loop.driver.finishes_before_use():
                     return
                 pause = self._pause_at(loop.driver.position())
+                if is_lone_rank and not weights and site not in pause.sites:
+                    pause.sites.add(site)
+                    self._forget_changed_model(pause)
                 if bool(weights) not in pause.had:
                     self._prepare(pause, weights, may_replace=is_lone_rank)
                 if copies:
                     self._keep(pause.had[bool(weights)], weights)
         if pause is not None:
             pause.modules[id(module)] = weights
+
+    def _forget_changed_model(self, pause: _Pause) -> None:
+        """Let the nodes agree a second time if the script has changed BatchNorm's statistics, on batches of its own."""
+        if pause.rounds == 1 and False in pause.had and pause.batch_count != self._loop.host.agreement.batch_count():
+            del pause.had[False]
 
     def _weights_of(self, module: nn.Module) -> Counterparts | None:
         """Return `_MODEL` for the model or a part of it, the tensors of a moving average, or else None."""
@@ -158,10 +170,13 @@ class ModelUses:
             self.ahead_of_use()
 
     def _expects_use(self) -> bool:
-        position, size = self._loop.driver.position(), self._loop.epoch_samples
+        loop, steps = self._loop, self._loop.steps
+        position, size = loop.driver.position(), loop.epoch_samples
+        if position == self.expected or steps.tried + steps.dry == self._expected_step:
+            return True
         # A prefetching thread may end a pass before the script has made its dry steps.
-        ends_epoch = size > 0 and not position % size and not self._loop.driver.counts_steps
-        return position == self.expected or (ends_epoch and not self._loop.steps.made)
+        ends_epoch = size > 0 and not position % size and not loop.driver.counts_steps
+        return not steps.made and (ends_epoch or self.first_unseen(position - 1) == position)
 
     def ahead_of_use(self) -> None:
         loop = self._loop
@@ -176,7 +191,8 @@ class ModelUses:
     def _pause_at(self, position: int, *, is_use: bool = True) -> _Pause:
         if is_use and position > self._position:
             earlier, self._position = self._position, position
-            self.expected = 2 * position - earlier
+            earlier_step, self._step = self._step, self._loop.steps.tried + self._loop.steps.dry
+            self.expected, self._expected_step = 2 * position - earlier, 2 * self._step - earlier_step
         if self._pause is not None and self._pause.position == position:
             return self._pause
         self.end_pause()
@@ -212,9 +228,15 @@ class ModelUses:
 
     def _prepare(self, pause: _Pause, weights: Counterparts, *, may_replace: bool) -> None:
         """Give the model or its average the weights for this pause, and note in `pause.had` which these are."""
+        number = round_at(pause.position, earlier=min(1, pause.rounds), of_average=bool(weights))
+        pause.had[bool(weights)], pause.rounds = None, pause.rounds + 1
+        self._give_weights(pause, number, weights, may_replace=may_replace)
+        if not weights:
+            pause.batch_count = self._loop.host.agreement.batch_count()
+            self._loop.memory.has_initial_score = pause.had[False] == _INITIAL
+
+    def _give_weights(self, pause: _Pause, number: int, weights: Counterparts, *, may_replace: bool) -> None:
         loop, is_average = self._loop, bool(weights)
-        number = round_at(pause.position, earlier=len(pause.had), of_average=is_average)
-        pause.had[is_average] = None
         measure = functools.partial(self._steps_behind, pause.position)
         behind = loop.on_all_ranks(measure) if may_replace else measure()
         spread = spread_of(loop.nodes())
@@ -224,7 +246,7 @@ class ModelUses:
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
         is_new = not loop.steps.made or (self._is_first_pause and loop.has_donor)
-        may_show = may_replace and not (loop.memory.is_repeating or loop.has_trained_alone)
+        may_show = may_replace and not loop.on_all_ranks(lambda: loop.memory.is_repeating or loop.has_trained_alone)
         # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
         is_passed = may_show and is_new and behind <= FAR_SPREADS * spread and self._peer_has_kept(number)
         is_behind = behind > 0 if is_new else loop.has_fallen_behind and behind > spread
@@ -338,15 +360,16 @@ class ModelUses:
         return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))
 
     def _peer_has_kept(self, number: int) -> bool:
-        """Return whether another script has kept the model of this round. All ranks must call this."""
-        requests = self._requests
-        return bool(
-            self._loop.on_all_ranks(
-                lambda: (
-                    requests is not None and any(one.round == number for one in requests.kept_by_peers(refresh=True))
-                )
-            )
-        )
+        """Return whether another script has kept the model of this round. All ranks must call this.
+
+        Before the script's first real step, any kept model will do, as its own one must not become its best.
+        """
+
+        def ask() -> bool:
+            kept = [] if self._requests is None else self._requests.kept_by_peers(refresh=True)
+            return any(model.round == number or not self._loop.steps.made for model in kept)
+
+        return bool(self._loop.on_all_ranks(ask))
 
     def _show_kept(self, pause: _Pause, weights: Counterparts) -> None:
         """Give the script what it would have kept up to here, in place of a model that is newer than its position."""

@@ -19,16 +19,16 @@ from adpsgd_node.trainer.progress import Progress
 class ScriptPlace:
     """The place of one loop. It outlives the loop's drivers, which fill it in."""
 
-    def __init__(self, steps: Steps, header: Header, progress: Callable[[], Progress]) -> None:
+    def __init__(self, steps: Steps, header: Header, view: Header, progress: Callable[[], Progress]) -> None:
         self.around_pass: Sequence[Loop] | None = None
         """`loops_around_pass` for a first pass that began before the script joined; else None."""
         self.first_round: EpochCount | None = None
         """The first round of the script's loop over epochs; None if no such loop was found."""
         self.evidence = EpochEvidence()
         """What has decided the loop's first epoch."""
-        self._steps, self._header, self._progress = steps, header, progress
+        self._steps, self._header, self._view, self._progress = steps, header, view, progress
         self._watch: SaveWatch | None = None
-        self._first_step = header.step
+        self._first_step = view.step
         self.run_began()
 
     def watch_saves(self, folder: str, fingerprint: Fingerprint | None, saved_epochs: int | None) -> None:
@@ -48,10 +48,10 @@ class ScriptPlace:
 
     def run_began(self) -> None:
         """Note the run's counts apart from this node's. The daemon adds this node's latest steps only with a delay."""
-        header = self._header
+        header, view = self._header, self._view
         self._others = header.global_steps - header.step, header.global_samples - header.samples
-        self.earlier_steps = max(0, self._others[0]) + self._first_step
-        """The steps of the run before the script's first."""
+        self.earlier_steps = max(0, view.global_steps - view.step) + self._first_step
+        """The steps of the run before the script's first. All ranks must have the same number."""
 
     def close(self) -> None:
         if self._watch is not None:

@@ -38,7 +38,7 @@ for epoch in range(10):
             loss.backward()
             optimizer.step()
         losses.append(loss.item())
-        while len(losses) > 40 and not os.path.exists(gate):
+        while len(losses) > int(os.environ["HELD_AT"]) and not os.path.exists(gate):
             time.sleep(0.05)  # the run must not end before both nodes have exchanged
         if not os.path.exists(gate):
             time.sleep(0.1)  # leaves the daemon the time for an exchange
@@ -67,8 +67,9 @@ async def test_two_nodes_learn_the_same_float32_model(nodes: Nodes, habit: str) 
     common = {"script": [str(script), habit, str(gate)], "fresh": habit == "inductor"}
     both, seeds = [], []
     for name in "ab":
-        cache = {"TORCHINDUCTOR_CACHE_DIR": str(nodes.folder / f"inductor-{name}")}
-        both.append(nodes.start(name, *options, seeds=seeds, environment=cache, **common))
+        # The later script makes the other one's iterations, too, so it is held later.
+        own = {"TORCHINDUCTOR_CACHE_DIR": str(nodes.folder / f"inductor-{name}"), "HELD_AT": "80" if seeds else "40"}
+        both.append(nodes.start(name, *options, seeds=seeds, environment=own, **common))
         seeds = [(await both[0].up()).self_member.address]
     for node in both:
         await node.until(

@@ -145,8 +145,10 @@ class PlainDriver(EpochDriver):
 
     def finishes_before_use(self) -> bool:
         # No step follows the last batches of a script that carries its gradients from epoch to epoch.
-        is_over = 0 < self.loop.run().target <= self.position() and self.loop.nodes() > 1
-        return is_over and self.finish(FinishReason.LAST_STEP)
+        loop, cadence = self.loop, self.cadence
+        carries = isinstance(cadence, BatchCadence) and cadence.carries_steps
+        is_over = 0 < loop.run().target <= self.position() + carries * (loop.steps.samples_at(1) - 1)
+        return is_over and loop.nodes() > 1 and self.finish(FinishReason.LAST_STEP)
 
     def in_trainer(self) -> bool:
         """Return whether this is the thread that trains."""
@@ -449,7 +451,7 @@ class PlainDriver(EpochDriver):
         if self._leaving is not None and self._rounds is not None and self.in_trainer():
             reading = self._latest_reading = self._reading if at_join else place_of_reading()
             self.pass_is_elsewhere = bool(self._training_readings) and reading not in self._training_readings
-            ITERATIONS.only_looks = self.pass_is_elsewhere
+            ITERATIONS.only_looks = this.is_elsewhere = self.pass_is_elsewhere
             if not self._rounds.is_over_steps(reading):
                 self._leaving.first_batch(this, at_join=at_join, is_elsewhere=self.pass_is_elsewhere)
             if not self.pass_is_elsewhere:

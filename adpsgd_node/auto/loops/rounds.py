@@ -418,4 +418,8 @@ def _loop_over_steps(stack: Stack, reading: Reading) -> OpenLoop:
         stack.loops.pop()
     if (depth := stack.depth_of(reading)) is not None:
         return stack.loops[depth]
+    # A script may fetch the batches of a whole step, and then go through them in a further loop.
+    around = [depth for depth, loop in enumerate(stack.loops) if any(loop.has_line(*place) for place in reading)]
+    if around[1:]:
+        del stack.loops[around[-1] + 1 :]
     return stack.loops[-1 if reading and stack.begins_pass_in_each_round() else 0]

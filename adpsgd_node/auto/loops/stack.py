@@ -51,6 +51,9 @@ class OpenLoop:
         """The range of a `for` loop over numbers, by the present values of its bounds; None for another loop."""
         return range_of(self.node.iter, self.running) if isinstance(self.node, ast.For) else None
 
+    def has_line(self, file: str, line: int) -> bool:
+        return file == self.running.scope.file and self.node.lineno <= line <= (self.node.end_lineno or 0)
+
     def number_in(self, numbers: range) -> int | None:
         """Return the present value of a loop over these numbers; None if the loop's body has overwritten it."""
         if 0 < (rounds := SCRIPT.rounds.get(self.key, 0)) <= len(numbers):

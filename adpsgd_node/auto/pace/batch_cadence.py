@@ -79,6 +79,8 @@ class BatchCadence:
         """Whether the latest batch was a copy."""
         self.stepped_samples = 0
         """The samples in the steps of the training pass so far, without its last step."""
+        self.carries_steps = False
+        """Whether a step has gone on from one pass into the next."""
         self.batches_to_leave = 0
         """The batches that belong to rounds which the script leaves; see `leave_to`."""
         self._leaving: tuple[ScriptPass, PassPlace] | None = None
@@ -188,6 +190,7 @@ class BatchCadence:
     def _adopt(self, this: ScriptPass) -> None:
         """Make a pass the training pass, at its first backward pass."""
         continues_step = self._accumulation.backwards > 0
+        self.carries_steps |= continues_step and self.current is not None and self.current.has_ended
         if self.current is None or self.current.inner is not this.inner:  # else the script has left rounds of it
             self._position.begin_pass()
         self.current, self._unproven, self._entered, self.stepped_samples = this, None, None, this.left_out

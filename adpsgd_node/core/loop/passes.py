@@ -149,6 +149,8 @@ class Pass:
     """Batches that the loop is known to have taken for later steps, as of its last backward pass."""
     trains: bool = False
     """Whether the pass has had a backward pass."""
+    is_elsewhere: bool = False
+    """Whether the script reads the pass at a place where no pass has trained, as it does for an evaluation."""
     closed: bool = False
     """Whether the pass yields no more batches."""
     exhausted: bool = False

@@ -7,6 +7,9 @@ has used that batch.
 The daemon also publishes a *reserve*: the positions that it would assign next. If the table runs empty because the
 daemon is late, positions are drawn *early* from the reserve, so that the loader need not wait. The daemon learns of
 these positions once they are trained.
+
+The table only counts its trained positions, from its start. A batch that was put back may be trained after later ones,
+so these are listed like the positions of the reserve, until the count gets to them.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-from adpsgd_node.core.assignment.ranges import EMPTY, Ranges, Span
+from adpsgd_node.core.assignment.ranges import EMPTY, Ranges, Span, pop_first
 from adpsgd_node.model_buffer.assigned_table import ENTRIES, AssignedTable, Supply
 
 POLL_S, LONGEST_POLL_S, POLL_PART = 0.001, 0.02, 0.1
@@ -87,6 +90,8 @@ class AssignedSamples(Positions):
         self._received: deque[Span] = deque(maxlen=2 * ENTRIES)
         """The latest ranges read from the table, without the positions that were released. The reserve may still list
         these ranges, and they must not be drawn from there a second time."""
+        self._uncounted: deque[Span] = deque()
+        """The table's ranges from the first position that it does not count as trained or released."""
         self._wanted = assigned.wanted
         self._joined = False
         """Whether the wait for the first positions is over."""
@@ -96,8 +101,8 @@ class AssignedSamples(Positions):
         """The rest of a group of repeated batches (see `Order.group`) whose beginning was drawn early. The group must
         stay together, so its rest comes before all positions that the daemon assigns."""
         self._drawn_early = self._trained_early = EMPTY
-        """`_drawn_early` has the positions from the reserve that loaders hold, and `_trained_early` has those that
-        steps have used."""
+        """`_drawn_early` has the positions from the reserve that loaders hold, and `_trained_early` has the trained
+        positions that the table does not count."""
 
     @property
     def supply(self) -> Supply:
@@ -183,15 +188,29 @@ class AssignedSamples(Positions):
 
     def use(self, spans: Sequence[range]) -> None:
         """Count drawn positions as trained."""
-        if not (self._drawn_early.spans or self._trained_early.spans):
-            self._assigned.use(sum(map(len, spans)))
-            return
-        self._read_table()
-        early = self._drawn_early & _ranges(spans)
-        self._assigned.use(sum(map(len, spans)) - early.total)
-        if early:
-            self._drawn_early -= early
-            self._trained_early = self._assigned.trained_early = (self._trained_early & self._assigned.reserve) | early
+        uncounted = self._uncounted
+        for span in spans:
+            start, stop = uncounted[0] if uncounted else (-1, -1)
+            if span.start == start and span.stop < stop and not self._trained_early.spans:  # the usual case
+                uncounted[0] = span.stop, stop
+                self._assigned.use(span.stop - start)
+            elif span:
+                self._read_table()
+                self._drawn_early -= (used := _ranges([span]))
+                self._trained_early |= used
+                self._count_trained()
+
+    def _count_trained(self) -> None:
+        """Let the table count its first positions as far as they are trained, and list the other trained ones."""
+        while self._uncounted and (trained := self._trained_early & Ranges((self._uncounted[0],))):
+            start, stop = trained.spans[0]
+            if start != self._uncounted[0][0]:
+                break
+            self._trained_early -= pop_first(self._uncounted, stop - start)
+            self._assigned.use(stop - start)
+        if self._trained_early:
+            self._trained_early &= self._assigned.reserve | Ranges.of(self._uncounted)
+            self._assigned.trained_early = self._trained_early
 
     def put_back(self, spans: Sequence[range]) -> None:
         """Return drawn positions to the front of the queue, so that they are drawn next."""
@@ -212,6 +231,7 @@ class AssignedSamples(Positions):
             self._received = deque((Ranges.of(self._received) - released).spans, self._received.maxlen)
             self._assigned.release(sum(map(len, self._spans)))
             self._spans.clear()
+            self._uncounted.clear()
             self._next_early = range(0)
             self._wake()
 
@@ -230,6 +250,7 @@ class AssignedSamples(Positions):
         while (further := self._assigned.range(self._entries)) is not None:
             self._entries += 1
             self._received.append(further)
+            self._uncounted.append(further)
             any_early = self._drawn_early.spans or self._trained_early.spans
             for start, stop in self._not_drawn(further) if any_early else (further,):
                 if self._spans and self._spans[-1].stop == start:
@@ -243,7 +264,7 @@ class AssignedSamples(Positions):
         new = assigned - self._drawn_early - self._trained_early
         self._drawn_early -= assigned
         self._assigned.draw(assigned.total - new.total)
-        self._assigned.use((assigned & self._trained_early).total)
+        self._count_trained()
         return new.spans
 
 

@@ -194,7 +194,8 @@ class Drawing:
         if not number and self._passes.is_skipped(this, self._source.run()):  # the run has gone on during that wait
             return self._pad(order, Kind.NO_OP)
         last = this.batches[-1] if this.batches else None
-        if last is not None and not this.trains and number >= self._passes.read_ahead + this.form.prefetch:
+        is_overdue = number >= self._passes.read_ahead + this.form.prefetch
+        if last is not None and not this.trains and (is_overdue or this.is_elsewhere):
             return self._for_reading(order, assigned, last)
         due = this.repeats_after(number) if order.group > 1 else range(0)
         if due and (first := assigned.first()) is not None and first not in due:

@@ -25,6 +25,7 @@ from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, last_step_o
 from adpsgd_node.trainer.rate import schedule
 from adpsgd_node.trainer.rate.foreign import ForeignSchedulers, may_be_scheduler
 from adpsgd_node.trainer.rate.hand_set import HandSetRate
+from adpsgd_node.trainer.rate.loaded_schedules import LoadedSchedules
 from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.reference import span_of
 from adpsgd_node.trainer.rate.replayed_settings import ReplayedSettings
@@ -79,6 +80,7 @@ class Rates:
         self.has_plateau = False
         self._unmoved: dict[Any, int] = {}
         """The schedulers of such a script, each with its position when it was found."""
+        self._loaded: LoadedSchedules | None = None
         self._at_pass_start: list[list[Any]] = []
         self._stays_in_pass = False
         """Whether the script was seen to keep its rates from step to step, while it has caught up with the run."""
@@ -232,6 +234,8 @@ class Rates:
         steps = self._steps
         if self._settings.rewound:
             self._settings.before_step(trains=not steps.no_op)
+        if not steps.made and self._restored.saved_progress and not self._check.driver.by_framework:
+            self._keep_loaded_schedules(self._restored.saved_progress[0])
         if first_of_pass:
             self._at_pass_start = self._rates()
             # A script may create a plateau scheduler for a later stage.
@@ -248,6 +252,16 @@ class Rates:
             self._check_zero(self._rates())
             if self._plateaus:
                 self._warn_of_own_plateau()
+
+    def _keep_loaded_schedules(self, saved_at: int) -> None:
+        steps, at = self._steps, self._check.driver.position()
+        if self._loaded is not None:
+            self._loaded.before_step(at, steps.samples_at(1))
+        elif at <= saved_at:
+            counts = steps.steps_at(saved_at), self._restored.saved_rounds
+            self._loaded = LoadedSchedules(
+                (one for one in self._unmoved if isinstance(one, LRScheduler)), saved_at, counts
+            )
 
     def _check_zero(self, rates: list[list[Any]]) -> None:
         steps = self._steps

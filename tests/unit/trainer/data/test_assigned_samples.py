@@ -198,3 +198,16 @@ def test_a_held_batch_is_handed_over_when_only_the_counters_say_that_more_is_lef
     samples.take(8)
     assert not samples.await_others()
     assert len(asked) == 5
+
+
+def test_a_batch_that_is_trained_out_of_order_is_listed_until_the_count_gets_to_it() -> None:
+    assigned = table((0, 40))
+    assigned.reserve = Ranges(((0, 40),))
+    samples = AssignedSamples(assigned)
+    first, second = (samples.take(8) for _ in range(2) if samples.ready())
+    samples.put_back([first])
+    samples.use([second])
+    # A stop at this moment must hand on the first batch, and not the second.
+    assert (assigned.trained, assigned.trained_early) == (0, Ranges(((8, 16),)))
+    samples.use([samples.take(8)])
+    assert assigned.trained == 16
