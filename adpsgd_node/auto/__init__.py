@@ -5,17 +5,16 @@ This package makes the calls that a user would otherwise add to the script: `joi
 A patch that fails is noted in `lost_features`. What happens next depends on how the script trains:
 
 - A plain loop, also one of Accelerate, joins at its first backward pass (`plain_loop`), which also shows its loss
-  (`backward_loss`, `summed_loss`). `loaders` and `endless_loader` show which loader the batch came from.
+  (`losses`). `data` shows where its batches come from.
 - A Trainer of Transformers or Lightning gets a callback (`transformers_callback`, `lightning_callback`). These extend
   the callbacks of `integrations`, and join through `trainer_join`.
 
-In both cases, `choice` finds the model from the parameters of the script's optimizers, and `saved_models` watches the
-files that the script writes, and whether they have the `agreed_weights`.
+In both cases, `choice` finds the model from the parameters of the script's optimizers, and `saves` watches the files
+that the script writes.
 
 A plain loop makes all its iterations, and `pace` decides which of them are dry. `loops` reads the run's length from the
-script's loops, and finishes the node at their end. If the batches come from no DataLoader, the script joins at its
-first step (`without_loader`), and `batches` shares a reader that `--batches` names. Both `loops` and `batches` rewrite
-the script, which `original_code` hides from libraries that read bytecode.
+script's loops, and finishes the node at their end. Both `loops` and `data.batches` rewrite the script, which
+`original_code` hides from libraries that read bytecode.
 
 A script that trained unnoticed would give each node a model of its own. So training that `--auto` cannot follow is
 refused: in a child process (`children`), by Keras, or without an optimizer of torch (`foreign_updates`). The

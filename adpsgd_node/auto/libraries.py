@@ -17,7 +17,7 @@ from typing import Any
 from adpsgd_node.auto import children
 from adpsgd_node.auto.lost_features import LOST, Feature
 from adpsgd_node.auto.original_code import patch_hasher, patch_numba
-from adpsgd_node.auto.saved_models import SAVED
+from adpsgd_node.auto.saves.saved_models import SAVED
 from adpsgd_node.config import is_launched
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.resume.files import file_watch

@@ -28,8 +28,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto import children
-from adpsgd_node.auto.backward_loss import BackwardLoss
-from adpsgd_node.auto.batch_reader import READERS
 from adpsgd_node.auto.choice import (
     choose,
     creation_of,
@@ -41,24 +39,26 @@ from adpsgd_node.auto.choice import (
     parameters_of,
     stepping,
 )
-from adpsgd_node.auto.early_pass import EarlyPass
+from adpsgd_node.auto.data.batch_reader import READERS
+from adpsgd_node.auto.data.early_pass import EarlyPass
+from adpsgd_node.auto.data.loader_snapshot import script_loader
+from adpsgd_node.auto.data.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
+from adpsgd_node.auto.data.training_pass import enclosing_pass, zipped_with
+from adpsgd_node.auto.data.without_loader import FirstStep, check_shareable
 from adpsgd_node.auto.foreign_updates import ForeignUpdates
-from adpsgd_node.auto.loader_snapshot import script_loader
-from adpsgd_node.auto.loaders import Iterate, check_epochs, patch_loaders, why_not_seen
 from adpsgd_node.auto.loops import hooks
 from adpsgd_node.auto.loops.driver import PlainDriver
 from adpsgd_node.auto.loops.stack import Reading
+from adpsgd_node.auto.losses.backward_loss import BackwardLoss
+from adpsgd_node.auto.losses.summed_loss import SummedLoss
 from adpsgd_node.auto.lost_features import LOST
-from adpsgd_node.auto.missed_epochs import MissedEpochs
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence
 from adpsgd_node.auto.pace.paced_batches import PacedBatches, SideBatches
-from adpsgd_node.auto.saved_models import SAVED
+from adpsgd_node.auto.saves.missed_epochs import MissedEpochs
+from adpsgd_node.auto.saves.saved_models import SAVED
 from adpsgd_node.auto.second_model import SecondModel
 from adpsgd_node.auto.summary import Subject, Summary, subject_of
-from adpsgd_node.auto.summed_loss import SummedLoss
-from adpsgd_node.auto.training_pass import enclosing_pass, zipped_with
 from adpsgd_node.auto.trainings import Trainings
-from adpsgd_node.auto.without_loader import FirstStep, check_shareable
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD
 from adpsgd_node.core.loop.steps import Steps

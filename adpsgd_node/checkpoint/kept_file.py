@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from adpsgd_node.core.epoch_agreement.message import KeptModel
+from adpsgd_node.core.agreement.message import KeptModel
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.system.file_sync import write_atomically
 

@@ -18,6 +18,9 @@ from adpsgd_node.core.relay import call_address, lacks_callable_holders
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.topology import Topology, topology_named
+from adpsgd_node.daemon.agreement.kept_models import KeptModels
+from adpsgd_node.daemon.agreement.rounds import Rounds, RoundsContext
+from adpsgd_node.daemon.agreement.script_requests import RequestsContext, ScriptRequests
 from adpsgd_node.daemon.algorithms import algorithm
 from adpsgd_node.daemon.algorithms.choice import algorithm_of
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
@@ -28,9 +31,6 @@ from adpsgd_node.daemon.config.settings import (
     PairingName,
     TopologyName,
 )
-from adpsgd_node.daemon.epoch_agreement.kept_models import KeptModels
-from adpsgd_node.daemon.epoch_agreement.rounds import Rounds, RoundsContext
-from adpsgd_node.daemon.epoch_agreement.script_requests import RequestsContext, ScriptRequests
 from adpsgd_node.daemon.exchange.comparison import Comparison
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeContext, ExchangeIO
 from adpsgd_node.daemon.exchange.exchange_report import ExchangeReport

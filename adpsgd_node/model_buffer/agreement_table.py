@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import enum
 
-from adpsgd_node.core.epoch_agreement.message import MAX_LISTED
+from adpsgd_node.core.agreement.message import MAX_LISTED
 
 
 class Stage(enum.IntEnum):

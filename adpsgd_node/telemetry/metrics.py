@@ -21,7 +21,7 @@ from prometheus_client import (
     generate_latest,
 )
 
-from adpsgd_node.core.epoch_agreement import participant
+from adpsgd_node.core.agreement import participant
 from adpsgd_node.core.exchange.frame import DeclineReason, Outcome, ReconcileEnd, Role
 from adpsgd_node.core.exchange.quarantine import OffenceKind
 from adpsgd_node.core.membership.member import MemberState, Phase

@@ -33,7 +33,7 @@ from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
 from adpsgd_node.resume.script_memory import MemoryHost, Point, ScriptMemory
-from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost, EpochAgreement
+from adpsgd_node.trainer.agreement.agreements import AgreementHost, Agreements
 from adpsgd_node.trainer.checkpoint.optimizer_state import last_step_of
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.data.data_watch import DataWatch
@@ -231,7 +231,7 @@ class Loop:
         self._handles: list[Any] = []
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
         self.memory = ScriptMemory(self._memory_host())
-        self.agreement = EpochAgreement(host.agreement, self.on_all_ranks)
+        self.agreement = Agreements(host.agreement, self.on_all_ranks)
         self.uses: UseWatcher | None = None
         """None if the nodes agree only after each pass, or never."""
         self._awaits_pass_end = False

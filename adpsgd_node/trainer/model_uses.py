@@ -38,7 +38,7 @@ from adpsgd_node.checkpoint.kept_file import (
     read_vector,
     write_vector,
 )
-from adpsgd_node.core.epoch_agreement.message import MAX_KEPT, ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
+from adpsgd_node.core.agreement.message import MAX_KEPT, ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
 from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer.base import Vector

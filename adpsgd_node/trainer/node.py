@@ -34,7 +34,7 @@ from adpsgd_node.errors import AdpsgdError, ConfigError, DaemonLostError, Disagr
 from adpsgd_node.model_buffer import Command, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import DataParallelRank, read_place
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
-from adpsgd_node.trainer.agreement.epoch_agreement import AgreementHost
+from adpsgd_node.trainer.agreement.agreements import AgreementHost
 from adpsgd_node.trainer.agreement.requests import Requests
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup
 from adpsgd_node.trainer.algorithms.choice import StepContext, step_strategy_of
@@ -771,7 +771,7 @@ class Node:
         )
 
     def _agreement_host(self) -> AgreementHost:
-        """Return what the `EpochAgreement` needs of this node. The strategy and the handlers do not exist yet."""
+        """Return what `Agreements` needs of this node. The strategy and the handlers do not exist yet."""
         leads = self._group is None or self._group.rank.number == 0
         layout = self._connection.model_buffer.layout
         return AgreementHost(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from adpsgd_node.core.epoch_agreement.message import (
+from adpsgd_node.core.agreement.message import (
     FINAL_ROUND,
     MAX_CHILDREN,
     MAX_LISTED,

@@ -19,7 +19,7 @@ START = """
 import copy, hashlib, json, os, sys, time, torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from adpsgd_node.core.epoch_agreement import budget
+from adpsgd_node.core.agreement import budget
 budget.FREE_S, budget.TRANSFER_SLACK_S = 600, 60  # a busy machine must not end a wait; see the tests of the budget
 torch.set_num_threads(1)
 NAME, FOLDER, NODES, RANK = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(os.environ.get("RANK", 0))

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from fuzz.flood import GROWTH, flood_a_run
 
+from adpsgd_node.core.agreement.message import Report
 from adpsgd_node.core.algorithms.terms import TrainingTerms
-from adpsgd_node.core.epoch_agreement.message import Report
 from adpsgd_node.core.exchange.frame import Accept, Chunk, Close, CodecName, Frame, Open, Reconcile
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.membership.packet import JoinRequest, Packet

@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from adpsgd_node.core.epoch_agreement.budget import FREE_S, SHARE
-from adpsgd_node.sim.cluster.epoch_agreement import AgreementSimulation
+from adpsgd_node.core.agreement.budget import FREE_S, SHARE
+from adpsgd_node.sim.cluster.agreement import AgreementSimulation
 from adpsgd_node.sim.cluster.network import Link
 
 STEP_S, PASS_STEPS = 0.1, 60

@@ -24,7 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import DataLoader
 
 import adpsgd_node
-from adpsgd_node.auto import backward_loss
+from adpsgd_node.auto.losses import backward_loss
 from adpsgd_node.trainer.node import note_loss
 from support import sim_device
 from support.cost_meter import waits_for_device

@@ -31,7 +31,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from adpsgd_node.auto import batches
+from adpsgd_node.auto.data import batches
 from adpsgd_node.auto.loops import early_stopping, hooks
 from adpsgd_node.auto.loops.script_state import LEAVABLE, NESTED
 from adpsgd_node.config import auto_options

@@ -43,7 +43,7 @@ _STREAMS = ("/dev/std", "/dev/fd/", "/proc/", "/sys/")
 
 
 class Saves(Protocol):
-    """What `--auto` hears of the calls that may have saved a model; see `auto/saved_models.py`."""
+    """What `--auto` hears of the calls that may have saved a model; see `auto/saves/saved_models.py`."""
 
     def saved(self, content: object, target: object) -> None: ...
 

@@ -8,7 +8,7 @@ The simulation has layers, each of which builds on those before it:
   that trains. Parameters are integers, so any change of their sum by exchanges is a bug, never rounding.
 - `learning` adds a loss, to test how stale models and nodes with a bad loss are handled.
 
-`assignment` simulates the assignment of samples separately, on the same kind of network, and `epoch_agreement` the
+`assignment` simulates the assignment of samples separately, on the same kind of network, and `agreement` the
 agreements on each epoch's model.
 
 `scenario` measures failure detection alone. `fault_scenario` injects the faults of `fault` and `set_back`, ends them,

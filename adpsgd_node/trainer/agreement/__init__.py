@@ -1,8 +1,8 @@
 """Give the script the model on which the nodes agree for a validation or a save.
 
-`core/epoch_agreement` has the protocol.
+`core/agreement` has the protocol.
 
-- `epoch_agreement` takes part in one round, and loads its model on all ranks.
+- `agreements` takes part in one round, and loads its model on all ranks.
 - `requests` asks the daemon, within the budget of time.
 - `routine_uses` tells a validation from a use of the model that belongs to each step.
 - `kept_models` stores the few models that the script has kept in its files or in memory.

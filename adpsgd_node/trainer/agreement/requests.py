@@ -7,9 +7,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from adpsgd_node.core.epoch_agreement.budget import SHARE, Allowance, Spacing, WaitBudget
-from adpsgd_node.core.epoch_agreement.message import FINAL_ROUND, NO_ROUND, KeptModel, round_at
-from adpsgd_node.core.epoch_agreement.participant import Outcome
+from adpsgd_node.core.agreement.budget import SHARE, Allowance, Spacing, WaitBudget
+from adpsgd_node.core.agreement.message import FINAL_ROUND, NO_ROUND, KeptModel, round_at
+from adpsgd_node.core.agreement.participant import Outcome
 from adpsgd_node.model_buffer.agreement_table import Refusal, Stage
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait

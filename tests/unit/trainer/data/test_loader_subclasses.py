@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.auto.early_pass import EarlyPass
+from adpsgd_node.auto.data.early_pass import EarlyPass
 from support.assigning_daemon import Script
 
 SIZE, BATCH = 96, 4

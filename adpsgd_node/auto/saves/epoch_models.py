@@ -1,0 +1,51 @@
+"""Recognize the models on which the nodes have agreed in a script's files and in its weights."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from torch import nn
+
+from adpsgd_node.auto.saves.agreed_weights import AgreedWeights
+from adpsgd_node.trainer.agreement.requests import AgreedModel
+from adpsgd_node.trainer.loop import Loop
+
+MAX_MODELS = 1024
+"""Most agreed models that are remembered, each by a few hundred of its values."""
+
+
+class EpochModels:
+    """The agreed models of one script."""
+
+    def __init__(self, loop: Loop, model: nn.Module) -> None:
+        self.saved_differently = ""
+        """Name of a node whose script has kept other models in its files; empty if none is known."""
+        self.alike_nodes = 0
+        """Number of nodes whose scripts are known to have kept the same models, with this one; else 0."""
+        self._loop, self._model, self._is_on = loop, model, loop.agreement.is_on
+        self._agreed = deque[tuple[int, AgreedWeights]](maxlen=MAX_MODELS)
+        loop.agreement.on_agreed.append(self._note)
+
+    def present_key(self, content: object = None) -> int:
+        """Return the key of the agreed model that the script has at present; 0 if it has none.
+
+        content: what the script saves. The key is also 0 if that has other weights, such as a moving average.
+        """
+        if self._loop.agreement.model is None or not self._agreed:
+            return 0
+        key, weights = self._agreed[-1]
+        return 0 if weights.differ_from(content) else key
+
+    def key_of(self, content: object) -> int:
+        """Return the key of the agreed model, of any validation, that a model or a checkpoint has; 0 if it has none."""
+        return next((key for key, weights in reversed(self._agreed) if weights.are_in(content)), 0)
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether an earlier start of the script may have kept an agreed model that `key_of` does not know."""
+        return self._is_on and self._loop.place.earlier_steps > 0
+
+    def _note(self, agreed: AgreedModel) -> None:
+        self.saved_differently = agreed.saved_differently
+        self.alike_nodes = agreed.nodes if agreed.is_final and not agreed.saved_differently else 0
+        self._agreed.append((agreed.key, AgreedWeights(self._model)))
