@@ -196,13 +196,14 @@ class SampleSharing:
         if not self._gossips and header.batch_digests:
             self._begin_gossip()  # for nodes that join later, and cannot call this one
         size, batch = header.assigned.wanted
-        if self._protocol is None and not (size and batch):  # the trainer may have written only one of the two so far
+        # Other nodes need the founder's samples also while its own script catches up, and so wants none.
+        if self._protocol is None and not (size and (batch or self.founder)):
             return
         if not self._enabled or self._left:
             header.assigned.supply = Supply.NONE
             return
         if self._protocol is None:
-            self._begin(size, batch)
+            self._begin(size, batch or self._step_samples)
         protocol, now = self._protocol, asyncio.get_running_loop().time()
         assert protocol is not None, "it has just begun"
         if size not in (0, self._size):
@@ -311,7 +312,8 @@ class SampleSharing:
         ahead = 0 if protocol.resting else self._step_samples * _steps_ahead(header, self._most_steps_ahead(header))
         while undrawn < ahead and len(self._pending) < ENTRIES and protocol.held:
             end = protocol.held.spans[0][0] % self._size + ahead - undrawn
-            taken = protocol.draw(ahead - undrawn + -end % assigned.group, now)  # up to the end of a group
+            # Up to the end of a step, or else a peer could get the rest of a batch.
+            taken = protocol.draw(ahead - undrawn + -end % protocol.batch, now)
             spans = taken.spans[: ENTRIES - len(self._pending)]
             protocol.returned(taken - Ranges(spans))
             for start, stop in spans:

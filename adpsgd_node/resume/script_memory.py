@@ -182,7 +182,7 @@ class ScriptMemory:
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
-        self._has_past = stored is not None or bool(self._files and self._files.earlier)
+        self.has_past = stored is not None or bool(self._files and self._files.earlier)
         """Whether an earlier start has left data or files."""
         self._better: BetterModels | None = None
         if self._files is not None:
@@ -260,7 +260,7 @@ class ScriptMemory:
 
     def _keeps_what_it_finds(self, files: KeptFiles) -> bool:
         """Return whether a script that catches up gets no earlier data or files back, and has a known place."""
-        if self._has_past or not files.record.is_complete or not files.shared.isdisjoint(files.record.in_training):
+        if self.has_past or not files.record.is_complete or not files.shared.isdisjoint(files.record.in_training):
             return False
         if self.has_initial_score:
             return False

@@ -64,7 +64,7 @@ class Pacer:
             draw = self._dice.random() if is_spread else 1.0
             if behind > LONG_CATCH_UP and can_repeat:
                 loop.release_samples()
-            if not (loop.steps.made or can_repeat) and behind > spread_of(loop.nodes()):
+            if not (loop.steps.made or can_repeat) and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
                 return Turn.IDLE
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
             return is_far * len(_TURNS) + choose_turn(behind, nodes, draw, can_repeat=can_repeat)

@@ -42,6 +42,15 @@ HARD_EXACT_SEEDS = {
     "a fetch between two backward passes": 1022,
     "a step that spans a skipped epoch": 1035,
     "a second pass with gradients, and a restart": 1049,
+    "whole steps that an inner loop goes through, and a restart": 3009,
+    "extra samples while a slow node holds an epoch's last rows": 3040,
+    "batches that are trained out of order before a stop": 3001,
+    "a save before the last batches, which no step follows": 3046,
+    "steps that are left after an epoch with a carried step": 5052,
+    "a pass without backward after a short batch": 5150,
+    "a founder that catches up after all nodes were stopped": 5081,
+    "a kill just after a validation": 5155,
+    "a scheduler that the script has loaded, in a counted loop": 5197,
 }
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {

@@ -368,7 +368,7 @@ class RoundLeaving:
     def _abandon_step(self) -> None:
         """Forget the step in the middle of which the script has joined."""
         self._loop.abandon_step()
-        self._planner.accumulation.backwards = 0
+        self._planner.accumulation.backwards, self._planner.step_weight = 0, 1.0
         ITERATIONS.pause()
         ITERATIONS.step_ended()
         if self._batches is None and self._loop.nodes() > 1:  # or else all nodes would draw the same next batch

@@ -23,8 +23,8 @@ class LoadedSchedules:
 
         saved_at: the position of the checkpoint. saved_counts: the steps and the epochs up to there.
         """
-        counts = {count + early for count in saved_counts if count for early in (0, 1)}  # a call may precede the step
-        self._saved_at = saved_at
+        counts = {count + early for count in saved_counts for early in (0, 1)}  # a call may precede the step
+        self._saved_at, self._position = saved_at, 0
         self._loaded: list[tuple[LRScheduler, dict[str, Any], list[Any]]] = [
             (one, copy.deepcopy(one.state_dict()), [copy.copy(group["lr"]) for group in one.optimizer.param_groups])
             for one in schedulers
@@ -33,9 +33,11 @@ class LoadedSchedules:
 
     def before_step(self, position: int, step_samples: int) -> None:
         """Load the schedulers again if this step follows the checkpoint. position: that at the end of the step."""
+        before, self._position = self._position, position
         if position <= self._saved_at:
             return
         loaded, self._loaded = self._loaded, []
-        for scheduler, state, rates in loaded if position <= self._saved_at + step_samples else ():
+        # A script that has jumped here has made no steps in between, or has its schedulers from the node's record.
+        for scheduler, state, rates in loaded if position - before <= step_samples else ():
             scheduler.load_state_dict(state)
             schedule.write_rates(scheduler.optimizer, rates)

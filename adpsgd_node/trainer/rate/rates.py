@@ -234,7 +234,12 @@ class Rates:
         steps = self._steps
         if self._settings.rewound:
             self._settings.before_step(trains=not steps.no_op)
-        if not steps.made and self._restored.saved_progress and not self._check.driver.by_framework:
+        if (
+            not steps.made
+            and self._restored.saved_progress
+            and steps.passes.shape
+            and not self._check.driver.by_framework
+        ):
             self._keep_loaded_schedules(self._restored.saved_progress[0])
         if first_of_pass:
             self._at_pass_start = self._rates()
@@ -255,13 +260,13 @@ class Rates:
 
     def _keep_loaded_schedules(self, saved_at: int) -> None:
         steps, at = self._steps, self._check.driver.position()
-        if self._loaded is not None:
-            self._loaded.before_step(at, steps.samples_at(1))
-        elif at <= saved_at:
-            counts = steps.steps_at(saved_at), self._restored.saved_rounds
-            self._loaded = LoadedSchedules(
-                (one for one in self._unmoved if isinstance(one, LRScheduler)), saved_at, counts
-            )
+        if self._loaded is None:
+            # A script that begins at about the checkpoint has nothing to go through twice.
+            counts = [count for count in [steps.steps_at(saved_at)] if count > steps.steps_at(at) + 1]
+            counts += [count for count in [self._restored.saved_rounds] if count > steps.passes.epoch + 1]
+            schedulers = (one for one in self._unmoved if isinstance(one, LRScheduler))
+            self._loaded = LoadedSchedules(schedulers, saved_at, counts)
+        self._loaded.before_step(at, steps.samples_at(1))
 
     def _check_zero(self, rates: list[list[Any]]) -> None:
         steps = self._steps
