@@ -33,7 +33,7 @@ from adpsgd_node.system.source_files import is_installed
 MAX_PROBLEMS = 100
 """Most warnings that wait to be shown."""
 
-_OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.")
+_OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.", "adpsgd_node.auto.children")
 
 _OWN_OPENS = {"IPython.core.interactiveshell": "io_open", "tarfile": "bltn_open", "bz2": "_builtin_open"}
 """Modules that have taken `open` at their import, and their names for it. IPython's is that of a notebook's cells."""
