@@ -92,7 +92,10 @@ async def test_each_mean_of_a_constant_loss_is_that_loss(nodes: Nodes, form: str
     for node in (first, second):
         assert await node.ended() == 0, node.text()
         lines = [json.loads(line.partition("means ")[2]) for line in node.text().splitlines() if "] means [" in line]
-        assert [means for _, _, *means in lines] == [pytest.approx([1, 1, 1])] * EPOCHS, node.text()
+        assert [means for _, _, *means, _ in lines] == [pytest.approx([1, 1])] * EPOCHS, node.text()
+        # Any node may get an epoch's short batch, which lacks two rows.
+        assert [by_rows for *_, by_rows in lines] == pytest.approx([1] * EPOCHS, abs=2.01 / 634), node.text()
         assert [batches for batches, *_ in lines] == [159] * EPOCHS
-        assert min(computed for _, computed, *_ in lines) < 120
+        # A constant loss gives no gain, so a plain loop's nodes compute most of each divided step.
+        assert min(computed for _, computed, *_ in lines) < (159 if sharing == "--divide" else 120)
         assert not node.script_warnings()

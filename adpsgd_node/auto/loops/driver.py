@@ -176,7 +176,9 @@ class PlainDriver(EpochDriver):
         if self._rounds is not None:
             self._rounds.step_ended()
         this = loop.passes.current
-        if this is not None and this.exhausted and self._leaving is not None:  # a wrapper has read ahead
+        has_had_all_batches = this is not None and self._has_had_all_batches() and not self.cadence.ahead
+        # A wrapper has read past the pass's end, or the script may never do so.
+        if self._leaving is not None and this is not None and (this.exhausted or has_had_all_batches):
             self._leaving.pass_ended()
         is_due = position.steps.bit_count() == 1 or (loop.steps.made == SETTLED_STEP and not loop.steps.no_op)
         if self._loops is None or self._loops.searches or is_due or this is not self._last_pass:
@@ -185,7 +187,7 @@ class PlainDriver(EpochDriver):
             self._check_beyond_target()
         elif self._is_at_end():
             self.finish(FinishReason.LAST_STEP)
-        elif this is not None and self._has_had_all_batches() and not self.cadence.ahead:
+        elif this is not None and has_had_all_batches:
             loop.made_last_step(this)
         elif loop.steps.scale < 1 and self._length:
             self._check_smaller_batch()

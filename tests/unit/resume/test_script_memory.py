@@ -76,6 +76,7 @@ FORMS = {
     "steps that validate first": f"{BEGIN}at = 0\nwhile at < 95:\n    if at % 10 == 0 and at:{indented(KEEP, 2)}"
     f"    learn()\n    at += 1\n{END}",
     "steps with an object": "watch = Watcher()\nfor at in range(1, 201):\n    learn()\n    if at % 10 == 0:\n"
+    "        with torch.no_grad(): script.model(torch.ones(1))\n"
     "        watch(validate())\n        if watch.over: break\nnote(at)",
     "object": f"watch = Watcher()\n{EPOCHS}    watch(validate())\n    if watch.over: break\nnote((at, watch.top))",
     "method with callbacks": """
