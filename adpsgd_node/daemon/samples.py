@@ -227,11 +227,10 @@ class SampleSharing:
         Extra samples must not take the place of the script's own epochs, whose last samples may wait on a slow node.
         So until those are trained, the nodes get only as many further samples as they have declared extra.
         """
-        limit, own_epochs = self._target(), self._run.target_samples
-        if (
-            limit != own_epochs
-            and Ranges.of([(protocol.assignment.completed_offset, own_epochs)]) - protocol.all_trained
-        ):
+        limit, own_epochs, assignment = self._target(), self._run.target_samples, protocol.assignment
+        if limit == own_epochs or assignment.opened < own_epochs:
+            return own_epochs or None
+        if Ranges.of([(assignment.completed_offset, own_epochs)]) - protocol.all_trained:
             earned = own_epochs + self._membership.swim.progress.totals().extra
             return max(own_epochs, earned - earned % self._size % protocol.batch)
         return limit or None

@@ -18,7 +18,9 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.LeakyReLU(0.0), nn.Linear(8, 1))
 average, hidden = copy.deepcopy(model), logging.Filter()
 optimizer = torch.optim.AdamW(model.parameters())
-loader = torch.utils.data.DataLoader(torch.randn(96, 4), 4)
+data, ranks = torch.randn(96, 4), int(os.environ.get("WORLD_SIZE", 1))
+own = torch.utils.data.DistributedSampler(data, ranks, int(os.environ["RANK"]), shuffle=False) if ranks > 1 else None
+loader = torch.utils.data.DataLoader(data, 4, sampler=own)
 schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 150)
 scaler = torch.amp.GradScaler("cpu", init_scale=1.0, growth_interval=20)
 def learn(batch):

@@ -176,7 +176,7 @@ class SamplingNode:
     async def _train(self, sharing: SampleSharing) -> None:
         header = self.model_buffer.header
         samples = AssignedSamples(header.assigned)
-        header.assigned.want(self._group.size, BATCH, self._group.group)
+        header.assigned.want(self._group.size, 0 if self._rests else BATCH, self._group.group)
         sharing.follow()
         while header.command is not Command.STOP and self._group.counted < self._group.target:
             if self._rests:

@@ -127,6 +127,17 @@ async def test_one_node_trains_all_positions_in_order_while_its_daemon_hangs(res
 
 
 @in_virtual_time
+async def test_a_founder_whose_script_catches_up_gives_its_peer_samples_at_once() -> None:
+    group = SampleGroup(SIZE)
+    (await group.add("a", 0.05)).rest()
+    peer = await group.add("b", 0.05)
+    await asyncio.sleep(2.0)
+    assert peer.positions
+    await group.end()
+    assert sorted(peer.positions) == list(range(SIZE))
+
+
+@in_virtual_time
 async def test_a_node_that_leaves_hands_its_rest_back() -> None:
     group = SampleGroup(SIZE)
     first = await group.add("a", 0.05)
