@@ -152,7 +152,8 @@ class ModelUses:
 
     def _forget_changed_model(self, pause: _Pause) -> None:
         """Let the nodes agree a second time if the script has changed BatchNorm's statistics, on batches of its own."""
-        if pause.rounds == 1 and False in pause.had and pause.batch_count != self._loop.host.agreement.batch_count():
+        has_had_model = pause.rounds == 1 and pause.had.get(False, _INITIAL) != _INITIAL
+        if has_had_model and pause.batch_count != self._loop.host.agreement.batch_count():
             del pause.had[False]
 
     def _weights_of(self, module: nn.Module) -> Counterparts | None:
