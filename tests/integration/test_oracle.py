@@ -51,6 +51,7 @@ HARD_EXACT_SEEDS = {
     "a founder that catches up after all nodes were stopped": 5081,
     "a kill just after a validation": 5155,
     "a scheduler that the script has loaded, in a counted loop": 5197,
+    "the same with a prefetching thread": 6166,
     "initial weights whose statistics the script changes": 6045,
 }
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}

@@ -33,11 +33,12 @@ class LoadedSchedules:
 
     def before_step(self, position: int, step_samples: int) -> None:
         """Load the schedulers again if this step follows the checkpoint. position: that at the end of the step."""
-        before, self._position = self._position, position
-        if position <= self._saved_at:
-            return
-        loaded, self._loaded = self._loaded, []
-        # A script that has jumped here has made no steps in between, or has its schedulers from the node's record.
-        for scheduler, state, rates in loaded if position - before <= step_samples else ():
-            scheduler.load_state_dict(state)
-            schedule.write_rates(scheduler.optimizer, rates)
+        before, self._position = self._position or position, position
+        # After a jump, the script is where its own counter has put it, or has its schedulers from the node's record.
+        if position - before > step_samples:
+            self._loaded = []
+        if position > self._saved_at:
+            for scheduler, state, rates in self._loaded:
+                scheduler.load_state_dict(state)
+                schedule.write_rates(scheduler.optimizer, rates)
+            self._loaded = []

@@ -234,12 +234,7 @@ class Rates:
         steps = self._steps
         if self._settings.rewound:
             self._settings.before_step(trains=not steps.no_op)
-        if (
-            not steps.made
-            and self._restored.saved_progress
-            and steps.passes.shape
-            and not self._check.driver.by_framework
-        ):
+        if not steps.made and self._restored.saved_progress:
             self._keep_loaded_schedules(self._restored.saved_progress[0])
         if first_of_pass:
             self._at_pass_start = self._rates()
@@ -259,7 +254,10 @@ class Rates:
                 self._warn_of_own_plateau()
 
     def _keep_loaded_schedules(self, saved_at: int) -> None:
-        steps, at = self._steps, self._check.driver.position()
+        steps, driver = self._steps, self._check.driver
+        if steps.passes.shape is None or driver.by_framework or driver.counts_steps:  # its count of steps places it
+            return
+        at = driver.position()
         if self._loaded is None:
             # A script that begins at about the checkpoint has nothing to go through twice.
             counts = [count for count in [steps.steps_at(saved_at)] if count > steps.steps_at(at) + 1]
