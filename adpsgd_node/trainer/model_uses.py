@@ -127,7 +127,7 @@ class ModelUses:
         is_lone_rank = loop.rank.count == 1
         only_validates = self._pause is None and not copies
         is_level = steps.made > 0 and not loop.has_fallen_behind
-        if is_lone_rank and only_validates and is_level and loop.nodes() == 1:
+        if is_lone_rank and only_validates and is_level and loop.nodes() == 1 and not self._peers_may_have_finished():
             self._lone_step, ITERATIONS.tells_calls = step, False
             return
         may_validate = loop.place.earlier_steps > 0 and (self._pause is not None or not copies)
@@ -149,6 +149,10 @@ class ModelUses:
                     self._keep(pause.had[bool(weights)], weights)
         if pause is not None:
             pause.modules[id(module)] = weights
+
+    def _peers_may_have_finished(self) -> bool:
+        """Return whether this node trains alone only because it is the last to come to the run's end."""
+        return self._agreement.common_at > 0 and 0 < self._loop.run().target <= self._loop.driver.position()
 
     def _forget_changed_model(self, pause: _Pause) -> None:
         """Let the nodes agree a second time if the script has changed BatchNorm's statistics, on batches of its own."""

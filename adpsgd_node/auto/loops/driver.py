@@ -148,7 +148,7 @@ class PlainDriver(EpochDriver):
         loop, cadence = self.loop, self.cadence
         carries = isinstance(cadence, BatchCadence) and cadence.carries_steps
         is_over = 0 < loop.run().target <= self.position() + carries * (loop.steps.samples_at(1) - 1)
-        return is_over and loop.nodes() > 1 and self.finish(FinishReason.LAST_STEP)
+        return is_over and not loop.has_trained_alone and self.finish(FinishReason.LAST_STEP)
 
     def in_trainer(self) -> bool:
         """Return whether this is the thread that trains."""

@@ -182,6 +182,9 @@ class BatchCadence:
         """
         this.first_plan = Plan(Turn.REAL, self._position.samples)
         self._adopt(this)
+        # Until the lag is known, a thread's next batches seem to be of this step, but a later step trains on them.
+        if not self._loop.restored.by_script and self._loop.run().progress:
+            self._plan = self._planner.plan(can_repeat=False, may_divide=False)
         self._lead = min(self._lead, lead or self._lead)
         self._may_have_skipped = self._loop.restored.by_script and not lead
         self._accumulation.backwards = 1
