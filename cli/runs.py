@@ -40,7 +40,9 @@ def list_runs(
     if context.invoked_subcommand is not None:
         context.default_map = {"reset": {"folder": folder}}  # `--folder` may also stand before `reset`
         return
-    found = _find_run_folders(folder)
+    from adpsgd_node.checkpoint.run_folder import last_training
+
+    found = list(map(last_training, _find_run_folders(folder)))
     if as_json:
         for entry in found:
             print(json.dumps(_to_json(entry)))

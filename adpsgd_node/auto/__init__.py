@@ -2,7 +2,8 @@
 
 This package makes the calls that a user would otherwise add to the script: `join`, `node.loader` and `finish`.
 `__main__` runs the script, and `libraries` patches each library only once the script has imported it (`after_import`).
-A patch that fails is noted in `lost_features`. What happens next depends on how the script trains:
+A patch that fails is noted in `lost_features`. `script_watch` sees what the script does with torch, and
+what happens next depends on how the script trains:
 
 - A plain loop, also one of Accelerate, joins at its first backward pass (`plain_loop`), which also shows its loss
   (`losses`). `data` shows where its batches come from.
@@ -17,6 +18,7 @@ script's loops, and finishes the node at their end. Both `loops` and `data.batch
 `original_code` hides from libraries that read bytecode.
 
 A script that trained unnoticed would give each node a model of its own. So training that `--auto` cannot follow is
-refused: in a child process (`children`), by Keras, or without an optimizer of torch (`foreign_updates`). The
-run has only the script's first training; `second_model` warns of any further one.
+refused: in a child process (`children`), by Keras, or without an optimizer of torch (`foreign_updates`).
+
+A script may have several trainings, such as stages or folds. `trainings` joins with each of them in turn.
 """

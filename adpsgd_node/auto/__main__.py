@@ -150,8 +150,8 @@ def _end(error: BaseException | None) -> None:
             children.raise_if_refused()
     finally:
         children.stop_watching()
-    if (plain_loop := sys.modules.get("adpsgd_node.auto.plain_loop")) is not None:
-        never_trained = not plain_loop.WATCH.end(succeeded=succeeded)
+    if (script_watch := sys.modules.get("adpsgd_node.auto.script_watch")) is not None:
+        never_trained = not script_watch.WATCH.end(succeeded=succeeded)
     if succeeded and never_trained and not is_repeated():  # its own checkpoint may leave a script nothing to train
         # Imported here, as the package `trainer` imports torch.
         from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES

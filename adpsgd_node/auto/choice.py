@@ -7,10 +7,11 @@ there are several, they are combined under the names of the script's variables.
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import weakref
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -21,7 +22,7 @@ from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError, DataMismatchError, SchemaMismatchError
 from adpsgd_node.source.outer_loops import Calls, present_calls
 from adpsgd_node.trainer.data.data_watch import joining_with
-from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.hook import plain_optimizers, with_inner
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.loader import plain_loader
 from adpsgd_node.trainer.node import Node
@@ -29,6 +30,7 @@ from adpsgd_node.trainer.ranks.rank import this_rank
 from adpsgd_node.trainer.reporting.unchanged_script import LOOP_LINES, reworded_errors
 from adpsgd_node.trainer.search import instances_of, name_of
 from adpsgd_node.trainer.tensors.inventory import plain_model
+from adpsgd_node.trainer.training import TrainingPlace, joining_at
 
 _containers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The modules that this file has created to combine others. A second search must not take one for a script's model."""
@@ -45,6 +47,8 @@ class Choice:
     model: nn.Module
     averaged: tuple[str, ...] = ()
     """Name patterns of the parameters that an optimizer trains, although they are frozen at the moment."""
+    untrained: tuple[nn.Parameter, ...] = ()
+    """The parameters that require a gradient, although no optimizer has them. The node takes them for frozen."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -68,7 +72,9 @@ def choose(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
     thawed = {id(one) for optimizer in plain for one in frozen_for_now(optimizer)}
     whole = _model_of([one for optimizer in plain for one in parameters_of(optimizer)], thawed, model)
     names = (name for name, parameter in plain_model(whole).named_parameters() if id(parameter) in thawed)
-    return Choice(whole, tuple(map(glob.escape, names)))
+    held = {id(one) for optimizer in plain for part in with_inner(optimizer) for one in parameters_of(part)}
+    untrained = (one for one in whole.parameters() if one.requires_grad and id(one) not in held)
+    return Choice(whole, tuple(map(glob.escape, names)), tuple(untrained))
 
 
 def choose_as_released(optimizers: Sequence[Any], model: nn.Module | None = None) -> Choice:
@@ -175,13 +181,14 @@ def _shapes(module: nn.Module) -> list[tuple[int, ...]]:
 
 
 def join_with(
-    choice: Choice, optimizers: Sequence[Any], loader: Any, trainer_model: nn.Module | None = None, **options: Any
+    choice: Choice,
+    optimizers: Sequence[Any],
+    loader: Any,
+    place: TrainingPlace,
+    trainer_model: nn.Module | None = None,
+    **options: Any,
 ) -> tuple[Node, nn.Module]:
     """Join the run; return the node and the model with which it has joined.
-
-    A stored run may have the tensors and names of `choose_as_released`, and must keep them. Only the run's checkpoints
-    and peers know whether it is such a run, so that choice is tried if they reject `choice`. The checkpoint of any
-    other run does not reject a script that only averages more of its frozen parameters.
 
     loader: the training loader, whose data the node compares with the run's; None if the script has none.
     trainer_model: the `model` that was given to `choose`.
@@ -190,27 +197,66 @@ def join_with(
     if auto_options().thaw:
         options["thaw"] = True
     is_first_rank = (rank := this_rank()) is None or rank.number == 0
-    with reworded_errors(), joining_with(plain_loader(loader) if is_first_rank else None, optimizers):
+
+    def join_as(chosen: Choice) -> tuple[Node, nn.Module]:
+        with _frozen(chosen.untrained):
+            return join(chosen.model, optimizers, **options, **chosen.options), chosen.model
+
+    data = joining_with(plain_loader(loader) if is_first_rank else None, optimizers)
+    with reworded_errors(), joining_at(place), data:
         try:
-            return join(choice.model, optimizers, **options, **choice.options), choice.model
+            return join_as(choice)
         except SchemaMismatchError as error:
-            earlier = choose_as_released(optimizers, trainer_model)
-            if isinstance(error, DataMismatchError) or _tensors(earlier) == _tensors(choice):
-                raise
-            try:
-                return join(earlier.model, optimizers, **options, **earlier.options), earlier.model
-            except SchemaMismatchError:
-                raise error from None
+            if place.ordinal > 1:  # the node then makes this training alone, unless it has trained another model
+                return join_as(choice)
+            for earlier in () if isinstance(error, DataMismatchError) else _stored(choice, optimizers, trainer_model):
+                with contextlib.suppress(SchemaMismatchError):
+                    return join_as(earlier)
+            raise
+
+
+def _stored(choice: Choice, optimizers: Sequence[Any], trainer_model: nn.Module | None) -> Iterator[Choice]:
+    """Yield the other choices that a stored run may have, and must keep.
+
+    Only the run's checkpoints and peers know whether it is such a run, so these are tried if they reject `choice`. The
+    checkpoint of any other run does not reject a script that only averages more of its frozen parameters.
+    """
+    if choice.untrained:
+        yield replace(choice, untrained=())
+    if _tensors(earlier := choose_as_released(optimizers, trainer_model)) != _tensors(choice):
+        yield earlier
 
 
 def _tensors(choice: Choice) -> tuple[list[str], tuple[str, ...]]:
     return [name for name, _ in plain_model(choice.model).named_parameters()], choice.averaged
 
 
+@contextlib.contextmanager
+def _frozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
+    for parameter in parameters:
+        parameter.requires_grad_(False)
+    try:
+        yield
+    finally:
+        for parameter in parameters:
+            parameter.requires_grad_(True)
+
+
+def has_layers(choice: Choice) -> bool:
+    """Return False if no module has any of the chosen parameters, as in the search for an adversarial input."""
+    return not (isinstance(choice.model, nn.ParameterList) and choice.model in _containers)
+
+
 def note_created(optimizer: Optimizer) -> None:
     """Record an optimizer that the script has just created."""
     _created[optimizer] = [weakref.ref(one) for one in parameters_of(optimizer) if one.requires_grad]
     _origins[optimizer] = present_calls()
+
+
+def note_added(optimizer: Optimizer) -> None:
+    """Record the parameter group that the script has just added to an optimizer."""
+    if optimizer in _created:
+        _created[optimizer] += [weakref.ref(one) for one in optimizer.param_groups[-1]["params"] if one.requires_grad]
 
 
 def creation_of(optimizer: Optimizer) -> Calls:

@@ -39,7 +39,7 @@ def _patch_torch(_torch: ModuleType, run: str) -> None:
 
     # If the patches fail, nothing else keeps the script from doing its whole training outside the run.
     refusal = register_optimizer_step_pre_hook(lambda *_: LOST.check())
-    from adpsgd_node.auto.plain_loop import WATCH
+    from adpsgd_node.auto.script_watch import WATCH
 
     WATCH.install(run)
     refusal.remove()
@@ -61,7 +61,7 @@ def _patch_torchdata(torchdata: ModuleType, _run: str) -> None:
     Such a loader can resume in the middle of an epoch. But only the run knows which samples are trained. So a training
     pass ignores the position from `load_state_dict`, or else the loader would skip batches that no node has trained.
     """
-    from adpsgd_node.auto.plain_loop import WATCH
+    from adpsgd_node.auto.script_watch import WATCH
     from adpsgd_node.trainer.loader import forget_position, index_sampler, indexed_by
 
     kind = torchdata.StatefulDataLoader
@@ -115,13 +115,14 @@ def _patch_transformers(trainers: ModuleType, _run: str) -> None:
     @Patch.TRAINERS.over(trainers.Trainer, "train")
     def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
         # Not earlier: the script's own import of these modules may be what imports Transformers.
-        from adpsgd_node.auto.plain_loop import WATCH
+        from adpsgd_node.auto.script_watch import WATCH
         from adpsgd_node.auto.transformers_callback import AutoCallback
         from adpsgd_node.integrations.transformers import AdpsgdCallback
 
-        if WATCH.leave_to_framework(trainer.callback_handler.callbacks, AdpsgdCallback):
-            AutoCallback().add_to(trainer)
-        return train(trainer, *given, **named)
+        with WATCH.in_trainer(trainer.callback_handler.callbacks, AdpsgdCallback) as needs_callback:
+            if needs_callback:
+                AutoCallback().add_to(trainer)
+            return train(trainer, *given, **named)
 
 
 def _patch_lightning(lightning: ModuleType, run: str) -> None:
@@ -132,12 +133,13 @@ def _patch_lightning(lightning: ModuleType, run: str) -> None:
     def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
         # Not earlier: the script's own import of these modules may be what imports Lightning.
         from adpsgd_node.auto.lightning_callback import AutoCallback
-        from adpsgd_node.auto.plain_loop import WATCH
+        from adpsgd_node.auto.script_watch import WATCH
         from adpsgd_node.integrations.lightning import AdpsgdCallback
 
-        if WATCH.leave_to_framework(trainer.callbacks, AdpsgdCallback):
-            trainer.callbacks.append(AutoCallback())
-        return fit(trainer, *given, **named)
+        with WATCH.in_trainer(trainer.callbacks, AdpsgdCallback) as needs_callback:
+            if needs_callback:
+                trainer.callbacks.append(AutoCallback())
+            return fit(trainer, *given, **named)
 
     with LOST.guard(_RANKS, lightning.__name__):
         _patch_launcher(lightning, run)

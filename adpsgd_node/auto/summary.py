@@ -10,8 +10,8 @@ from torch import nn
 
 from adpsgd_node.auto.choice import described
 from adpsgd_node.auto.say import say
+from adpsgd_node.resume.training_folders import FIRST
 from adpsgd_node.source.frames import running_frames
-from adpsgd_node.source.outer_loops import Repetition
 from adpsgd_node.source.syntax import shown_place
 from adpsgd_node.system.source_files import is_installed
 from adpsgd_node.text import printable
@@ -36,10 +36,9 @@ class Subject(NamedTuple):
     data: str
     place: str
     """File and line of the training in the script's own code."""
-    repetition: Repetition
 
 
-def subject_of(model: nn.Module, optimizers: Sequence[Any], loader: object, repetition: Repetition) -> Subject:
+def subject_of(model: nn.Module, optimizers: Sequence[Any], loader: object) -> Subject:
     """Describe a training by the names that the running script has for its parts."""
     trainers = " and ".join(described(getattr(optimizer, "optimizer", optimizer)) for optimizer in optimizers)
     frames = running_frames()
@@ -48,7 +47,6 @@ def subject_of(model: nn.Module, optimizers: Sequence[Any], loader: object, repe
         model=f"{described(model)}, trained by {trainers}",
         data="the script's own batches" if loader is None else described(loader),
         place=shown_place(own[0].scope.file, own[0].line) if own else "a place without source",
-        repetition=repetition,
     )
 
 
@@ -86,7 +84,8 @@ class Summary:
         is_short_run = is_last and not loop.is_leaving
         if not self._is_shown and (is_short_run or loop.steps.made >= FIRST_STEPS or age_s >= FIRST_S):
             self._is_shown = loop.division.says_why = True
-            say(f"the run trains this:\n{text}")
+            which = "the run" if loop.host.number == FIRST else f"training {loop.host.number}"
+            say(f"{which} trains this:\n{text}")
         if not self._is_shown:
             return 1
         return min(MAX_UPDATE_STEPS, 1 + int(loop.steps.tried * UPDATE_S / age_s))
@@ -102,10 +101,12 @@ class Summary:
     def _target(self) -> str:
         loop = self._loop
         samples, size = self._target_samples(), loop.epoch_samples
+        if not samples and loop.host.number != FIRST:
+            return "not yet known"
         if not samples and size:
             return (
                 "not yet known. If the loop saves the final model, start the nodes with --epochs N, where N is the "
-                "epochs of all stages that train this model"
+                "epochs of all stages that this optimizer trains"
             )
         if not samples:
             return "not yet known; --steps N gives one"
@@ -126,7 +127,6 @@ class Summary:
     def _differences(self) -> str:
         loop = self._loop
         usual = "steps that other nodes train repeat the last batch and loss; each script "
-        usual += "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
-        if place := self._subject.repetition.place:
-            return f"{usual}. The nodes share only the first model: if {place} trains more, each node does that alone"
-        return usual
+        return usual + (
+            "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
+        )

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 from transformers.trainer_callback import PrinterCallback, ProgressCallback, TrainerCallback
 
 from adpsgd_node.auto.trainer_join import join_trainer
+from adpsgd_node.auto.trainings.sequence import UnsharedError
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.integrations.kept_weights import keeps_weights
 from adpsgd_node.integrations.transformers import AdpsgdCallback
@@ -30,6 +32,10 @@ class AutoCallback(AdpsgdCallback):
         self._trainer, callbacks = trainer, trainer.callback_handler.callbacks
         callbacks.append(self)
         callbacks.sort(key=lambda callback: isinstance(callback, PrinterCallback | ProgressCallback))
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        with contextlib.suppress(UnsharedError):  # without a node, the callback does nothing
+            super().on_train_begin(args, state, control, **given)
 
     def _join(self, model: Any, optimizers: list[Any], loader: Any, options: dict[str, Any]) -> Node:
         del model  # a library such as SetFit shows the callbacks its own wrapper, which is no module

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, is_config_of_transformers
@@ -14,11 +14,15 @@ from adpsgd_node.checkpoint.lease import Claim, is_held, is_reserved
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
+from adpsgd_node.checkpoint.stored_model import index_path
+from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId
+from adpsgd_node.resume import training_folders
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
+from adpsgd_node.resume.training_folders import later_numbers, script_folders, training_folder
 from adpsgd_node.system.file_sync import sync_folder
 
 CHECKPOINTS = "checkpoints"
@@ -111,8 +115,9 @@ def reset_run(folder: RunFolder, generation: int, warn: Callable[[str], None]) -
             if (lease := claim.acquire()) is None:
                 raise CheckpointError(f"a running node uses {folder.path}: stop this node, and run the command again")
             leases.callback(lease.close)
-        for problem in put_all_back(checkpoints / SCRIPT_FOLDER):
-            warn(problem)
+        for script_folder in script_folders(checkpoints / SCRIPT_FOLDER):
+            for problem in put_all_back(script_folder):
+                warn(problem)
         aside = move_aside(folder.path, checkpoints)
         old, state = folder.record, RunState(generation=generation)
         write_run(
@@ -128,7 +133,7 @@ def move_aside(output: Path, checkpoints: Path, *, results: bool = True) -> Path
     `OSError`; files moved before the error stay moved, and another call moves the others.
     """
     files = [path for path in _listed(output) if results and _is_result(path)]
-    numbered = [path for path in _listed(checkpoints) if path.name.isdecimal()]
+    numbered = [path for path in _listed(checkpoints) if path.name.isdecimal() or _is_training(path)]
     if not files and not numbered:
         return None
     number = f"{1 + max(map(int, _numbers(output) + _numbers(checkpoints)), default=0):06}"
@@ -144,7 +149,14 @@ def _is_result(path: Path) -> bool:
     """Return whether a node has written this file of an output folder."""
     if path.name == "config.json":
         return is_config_of_transformers(path)
-    return _RESULTS.fullmatch(path.name.removesuffix(DAMAGED_SUFFIX)) is not None
+    return _is_training(path) or _RESULTS.fullmatch(path.name.removesuffix(DAMAGED_SUFFIX)) is not None
+
+
+def _is_training(path: Path) -> bool:
+    """Return whether a node has made this folder for one of its script's trainings."""
+    marks = RUN_FILE, MODEL_FILE, index_path(path / MODEL_FILE).name, SCRIPT_FOLDER, "boot"
+    is_named_so = training_folders.NAME.fullmatch(path.name) is not None
+    return is_named_so and any((path / name).exists() or any(path.glob("[0-9]*/manifest.json")) for name in marks)
 
 
 def _move(path: Path, folder: Path) -> None:
@@ -174,7 +186,7 @@ def read_folder(
     except CheckpointError as error:
         on_error(error)
         record = None
-    model = read_finished(path / MODEL_FILE)
+    model = read_finished(model_path(path))
     store = Store(checkpoints or checkpoints_of(path, record), keep=1)
     run_id = record.run_id if record else model.run_id if model else store.newest_run()
     if run_id is None:
@@ -189,6 +201,16 @@ def read_folder(
         checkpoint=checkpoint,
         in_use=any(map(is_held, leased_folders(path, store.folder))),
     )
+
+
+def last_training(folder: RunFolder) -> RunFolder:
+    """Return what a folder holds of the last training that has a checkpoint or a model. Most scripts have only one."""
+    for number in reversed(later_numbers(folder.path)):
+        checkpoints = training_folder(folder.checkpoints, number)
+        found = read_folder(training_folder(folder.path, number), lambda _: None, checkpoints)
+        if found is not None and (found.checkpoint is not None or found.model is not None):
+            return replace(found, in_use=folder.in_use)
+    return folder
 
 
 def record_of(path: Path, run_id: RunId) -> RunRecord | None:

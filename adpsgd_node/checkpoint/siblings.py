@@ -19,6 +19,7 @@ from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
+from adpsgd_node.resume.training_folders import NAME, training_folder
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,9 @@ def find_siblings(output: Path, run_id: RunId, state: RunState) -> list[Sibling]
 
 def _folders_beside(output: Path, run_id: RunId) -> Iterator[Sibling]:
     """Yield the other folders with a record of a run of this name, among the first `MAX_FOLDERS` entries."""
+    if (later := NAME.fullmatch(output.name)) is not None and (output.parent / RUN_FILE).exists():
+        yield from _later_beside(output.parent, run_id, int(later[1]))
+        return
     try:
         paths = sorted(itertools.islice(output.parent.iterdir(), MAX_FOLDERS))
     except OSError:
@@ -62,6 +66,15 @@ def _folders_beside(output: Path, run_id: RunId) -> Iterator[Sibling]:
         with contextlib.suppress(OSError):  # another user's folder
             if path.name != output.name and (record := record_of(path, run_id)) is not None:
                 yield Sibling(path, checkpoints_of(path, record), record.state)
+
+
+def _later_beside(output: Path, run_id: RunId, number: int) -> Iterator[Sibling]:
+    """Yield the folders of a later training inside those that lie beside a node's output folder."""
+    for first in _folders_beside(output, run_id):
+        path = training_folder(first.path, number)
+        with contextlib.suppress(OSError):
+            if (record := record_of(path, run_id)) is not None:
+                yield Sibling(path, training_folder(first.checkpoints, number), record.state)
 
 
 def _has_files_from_before_reset(sibling: Sibling, run_id: RunId) -> bool:

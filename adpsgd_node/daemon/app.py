@@ -30,11 +30,13 @@ from adpsgd_node.daemon.control.node_files import TOLD_TO_LEAVE, ExitNote
 from adpsgd_node.daemon.leaving.drain import Drain
 from adpsgd_node.daemon.leaving.next_step import next_step
 from adpsgd_node.daemon.lifecycle.conclusion import Conclusion
+from adpsgd_node.daemon.lifecycle.hosted_training import HostedTraining, Process
 from adpsgd_node.daemon.lifecycle.join_timeout import watch_join
 from adpsgd_node.daemon.lifecycle.last_message import log_next_step, read_files, warn_of_disk
 from adpsgd_node.daemon.lifecycle.lost_folder import start_again
-from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
+from adpsgd_node.daemon.lifecycle.monitoring import Monitoring, http_sources
 from adpsgd_node.daemon.lifecycle.script_runner import ScriptRunner
+from adpsgd_node.daemon.lifecycle.trainings import Trainings
 from adpsgd_node.daemon.membership.identity import BootFile
 from adpsgd_node.daemon.membership.own_address import advertised_address, with_port_of
 from adpsgd_node.daemon.node import DaemonNode
@@ -52,13 +54,14 @@ from adpsgd_node.daemon.script.supervise import (
 )
 from adpsgd_node.daemon.script.typed_command import RELAYED_VARIABLE, TYPED_VARIABLE
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH, log_last_line
-from adpsgd_node.errors import AdpsgdError, CheckpointError, NameInUseError, PoisonedError, TrainerError
+from adpsgd_node.errors import AdpsgdError, CheckpointError, JoinError, NameInUseError, PoisonedError, TrainerError
 from adpsgd_node.ids import RELEASE, Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer.header import Command
 from adpsgd_node.net.emulation import slowed
 from adpsgd_node.net.grpc_transport import GrpcTransport
-from adpsgd_node.net.transport import Method, Stream, StreamMethod
+from adpsgd_node.net.of_training import OfTraining
+from adpsgd_node.net.transport import TRAINING, Method, Stream, StreamMethod
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.log import EventLog, LogFormat, set_up_logging
 from adpsgd_node.telemetry.metrics import Metrics
@@ -175,8 +178,9 @@ class App:
         if config.tracker is not None:
             check_installed(config.tracker)
         self._node: DaemonNode
+        """The node of the script's first training."""
         self._bound_address: Address
-        self._monitoring: Monitoring
+        self._trainings: Trainings
         self._runner: ScriptRunner
         self._conclusion: Conclusion
         self._is_built = False
@@ -224,12 +228,12 @@ class App:
             self._why = str(error)
             await self._tell_starter(error)
             if isinstance(error, TrainerError | PoisonedError):
-                self._node.failed = True
+                self._node.failed = self._present.failed = True
             self._code = error.exit_code
         finally:
             await self._shut_down(http)
         if self._is_built:
-            self._monitoring.live_line.conclude(loop.time(), self._node.run_progress())
+            self._monitoring.live_line.conclude(loop.time(), self._present.run_progress())
             self._why = self._why or self._runner.why_given_up or self._conclusion.why
         if self._defect is not None:
             self._code, self._why = DEFECT_EXIT_CODE, "a bug in adpsgd-node ended it; the traceback is in its log"
@@ -239,6 +243,15 @@ class App:
             self._writer.close(timeout_s=LEAST_GRACE_S)
             os._exit(self._code)  # cancelled work may still have a thread, for which asyncio would wait
         return self._code
+
+    @property
+    def _present(self) -> DaemonNode:
+        """The node of the training in which the script is."""
+        return self._trainings.present.node if self._is_built else self._node
+
+    @property
+    def _monitoring(self) -> Monitoring:
+        return self._trainings.present.monitoring
 
     @property
     def _drain(self) -> Drain | None:
@@ -259,7 +272,8 @@ class App:
         if not answers:
             warn_of_disk(self._log, self._config)
         if with_model:
-            log_last_line(self._node, self._node.run_progress(), self._node.session.samples, self._again)
+            node = self._conclusion.training.node
+            log_last_line(node, node.run_progress(), node.session.samples, self._again, self._config.folder)
         else:
             end = ExitNote(run=self._config.run, node=self._config.name, exit_code=self._code, why=self._why)
             # A node that could not start may have been refused because the files are those of another node.
@@ -286,9 +300,8 @@ class App:
         )
         self._bound_address = address
         advertised = with_port_of(address, reached)
-        self._node = DaemonNode(
-            config, boots, advertised, self._transport, self._credentials, self._metrics, self._tasks
-        )
+        transport = OfTraining(self._transport, "")
+        self._node = DaemonNode(config, boots, advertised, transport, self._credentials, self._metrics, self._tasks)
         loop = asyncio.get_running_loop()
         # now, as peers ask for the newest checkpoint
         self._node.checkpointing.open(loop.time(), on_lost=lambda: loop.call_soon_threadsafe(self._leave_folder))
@@ -299,18 +312,21 @@ class App:
         exposed = self._credentials.exposed(config.network.listen)
         self._metrics.set_insecure(insecure=exposed)
         self._warn_of_setup(exposed=exposed)
-        self._monitoring = monitoring = Monitoring(
-            self._node,
-            self._metrics,
-            self._credentials,
-            self._writer,
-            script=script_name(self._script or ()),
-            insecure=exposed,
+        process = Process(
+            config=config,
+            transport=self._transport,
+            credentials=self._credentials,
+            metrics=self._metrics,
+            writer=self._writer,
+            script_name=script_name(self._script or ()),
+            is_exposed=exposed,
+            fault=self._fault,
+            leave_folder=self._leave_folder,
         )
-        self._runner = ScriptRunner(config, self._node, monitoring, self._metrics, self._tasks, self._must_end)
-        self._conclusion = Conclusion(
-            config, self._node, self._runner, monitoring, self._stop, lambda: self._defect is not None
-        )
+        self._trainings = trainings = Trainings(HostedTraining(self._node, process), process)
+        await trainings.check_target()
+        self._runner = ScriptRunner(config, trainings, self._metrics, self._tasks, self._must_end)
+        self._conclusion = Conclusion(config, trainings, self._runner, self._stop, lambda: self._defect is not None)
         self._is_built = True
 
     def _warn_of_setup(self, *, exposed: bool) -> None:
@@ -333,12 +349,22 @@ class App:
     async def _answer(self, method: Method, request: bytes) -> bytes:
         """Answer a peer's call by its handler."""
         with self._message_checks.checked(method):
-            return await self._node.session.unary[method](request)
+            node = await self._called_node(opens=method is Method.JOIN)
+            return await node.session.unary[method](request)
 
     async def _converse(self, method: StreamMethod, stream: Stream) -> None:
         """Serve a peer's stream by its handler."""
         with self._message_checks.checked(method):
-            await self._node.session.streams[method](stream)
+            node = await self._called_node(opens=False)
+            await node.session.streams[method](stream)
+
+    async def _called_node(self, *, opens: bool) -> DaemonNode:
+        """Return the node of the training that the present call names. Raises `JoinError` if there is none."""
+        if not (label := TRAINING.get()):
+            return self._node
+        if not self._is_built:
+            raise JoinError(f"{self._config.name} is starting")
+        return await self._trainings.named(label, opens=opens)
 
     def _admin_host(self) -> AdminHost:
         """Return what this node does for each command at its admin socket."""
@@ -346,7 +372,7 @@ class App:
             status=lambda: self._monitoring.report.status(asyncio.get_running_loop().time()),
             drain=lambda timeout_s: self._stop.request(timeout_s, "adpsgd-node drain"),
             checkpoint=self._checkpoint,
-            set_target=lambda change: set_target(self._node, change),
+            set_target=lambda change: set_target(self._present, change),
             export=self._export,
             set=lambda change: apply_live(self._output, self._node.upload_limit, change),
             invite=lambda: join_command(self._node, self._script),
@@ -354,17 +380,17 @@ class App:
 
     async def _export(self, request: ExportRequest) -> Exported:
         """Write the average of the run's models, as a command asks."""
-        session = self._node.session
-        return await export(self._node, session.membership.swim, session.engine, request)
+        session = self._present.session
+        return await export(self._present, session.membership.swim, session.engine, request)
 
     async def _checkpoint(self, timeout_s: float) -> Path:
         """Write a checkpoint that a command asks for; return its folder."""
-        return await self._node.checkpointing.save("request", timeout_s or CHECKPOINT_TIMEOUT_S)
+        return await self._present.checkpointing.save("request", timeout_s or CHECKPOINT_TIMEOUT_S)
 
     async def _serve_http(self) -> HttpServer:
         """Start the HTTP server, and log its address."""
         host, port = split_address("http", self._config.network.http_address)
-        sources = self._monitoring.http_sources()
+        sources = http_sources(lambda: self._monitoring)
         server = HttpServer(host, port, sources, token=read_token(self._config.network.http_token_file))
         self._monitoring.report.http_address = await server.start()
         advertised = self._node.session.membership.swim.self_member.address
@@ -385,13 +411,10 @@ class App:
     def _start(self) -> None:
         """Join the run, and start the background tasks and the script."""
         node = self._node
-        node.session.membership.start()
+        self._trainings.first.start()
         self._tasks.start("join timeout", watch_join(node, self._config))
         self._tasks.start("invitation", invite(node, self._script, self._show_token()))
-        self._tasks.start("port", node.watch_port(self._config))
-        self._tasks.start("checkpoints", node.checkpointing.run())
-        self._tasks.start("processors", node.limiter.watch())
-        self._monitoring.start(self._config, self._tasks)
+        self._tasks.start("later trainings", self._trainings.watch())
         if self._starter is not None:
             self._runner.serve_starter(self._starter)
         elif self._script is not None:
@@ -407,9 +430,8 @@ class App:
 
     def _must_end(self) -> bool:
         """Return whether this node has to end: its script has, it was told to leave, or it cannot go on."""
-        return (
-            self._runner.is_over or self._stop.asked or self._node.fatal_error is not None or self._defect is not None
-        )
+        has_failed = self._trainings.fatal_error is not None or self._defect is not None
+        return self._runner.is_over or self._stop.asked or has_failed
 
     async def _tell_starter(self, error: AdpsgdError) -> None:
         """Send the error that ended this daemon to the script that started it, which raises it there."""
@@ -427,30 +449,28 @@ class App:
         curves = self._monitoring.curves if self._is_built else None
         if self._is_built:
             self._monitoring.progress.conclude(asyncio.get_running_loop().time())
-        if hasattr(self, "_node"):
-            self._node.training.leave(self._code)  # else the script would save a half-trained model as the final one
-            self._node.training.command(Command.STOP)
+        if self._is_built:
+            self._trainings.is_closed = True
+        for training in self._trainings.all_open if self._is_built else ():
+            training.node.training.leave(self._code)  # else the script would save a half-trained model as the final one
+            training.node.training.command(Command.STOP)
         if self._supervisor is not None:
             await self._supervisor.stop(0.0 if drained else SCRIPT_GRACE_S)
         if curves is not None:
             curves.conclude()
         grace_s = min(SERVER_GRACE_S, max(LEAST_GRACE_S, self._stop.left_s())) if drained else SERVER_GRACE_S
-        if hasattr(self, "_node"):
-            self._node.session.gossip.close()
-            if not await self._node.session.engine.drain(0.0 if drained else RECONCILE_TIMEOUT_S):
-                self._log.warning(
-                    "no action needed: this node ends while it averages its model with another node; the model of the "
-                    "other node may change slightly, and can still be used",
-                    interrupted_exchanges=self._node.session.engine.unreconciled,
-                )
-            limit_s = math.inf if self._code == 0 else DISK_GRACE_S  # a disk that hangs may have ended this node
-            await self._node.leave(grace_s, self._stop.left_s() if drained else limit_s)
-            self._node.session.membership.close()
+        trainings = self._trainings.all_open if self._is_built else []
+        limit_s = math.inf if self._code == 0 else DISK_GRACE_S  # a disk that hangs may have ended this node
+        limit_s, exchanges_s = (self._stop.left_s(), 0.0) if drained else (limit_s, RECONCILE_TIMEOUT_S)
+        await asyncio.gather(
+            *(one.leave(exchanges_s=exchanges_s, grace_s=grace_s, limit_s=limit_s) for one in trainings)
+        )
         if curves is not None:
             left_s = max(LEAST_GRACE_S, self._stop.left_s()) if drained else CURVES_TIMEOUT_S
             await curves.wait_until_concluded(min(CURVES_TIMEOUT_S, left_s))
         left_s = max(LEAST_GRACE_S, self._stop.left_s()) if drained else DISK_GRACE_S
-        await self._tasks.cancel(min(DISK_GRACE_S, left_s))
+        later = (one.close(min(DISK_GRACE_S, left_s)) for one in trainings if one.node is not self._node)
+        await asyncio.gather(self._tasks.cancel(min(DISK_GRACE_S, left_s)), *later)
         if hasattr(self, "_node"):
             self._node.checkpointing.close()
         await self._transport.close(grace_s=grace_s)

@@ -13,11 +13,12 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_samples, encode_specs
-from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.run_file import RUN_FILE, encode_run
 from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.exchange.frame import DeclineReason, ReconcileEnd, Role
@@ -58,6 +59,7 @@ from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.header import Command, TrainerState
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Transport
+from adpsgd_node.resume.training_folders import FIRST
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 
@@ -80,11 +82,18 @@ class DaemonNode:
         credentials: Credentials,
         metrics: Metrics,
         tasks: Tasks,
+        *,
+        first: DaemonNode | None = None,
+        number: int = FIRST,
     ) -> None:
+        """first, number: for a later training of the script, the node of its first one, and this one's number."""
         self.config = config
+        self.number = number
+        self.first_checkpoints: Path | None = None if first is None else first.checkpointing.folder
+        """The checkpoint folder of the first training; None if this is the first."""
         self.run_id = RunId(config.run)
         self.phase = Phase.JOINING
-        self.watch = Watch()
+        self.watch: Watch = Watch() if first is None else first.watch
         """Notified when the node's phase, its peers or its trainer change."""
         self.fatal_error: AdpsgdError | None = None
         """The error because of which this node cannot continue."""
@@ -129,7 +138,9 @@ class DaemonNode:
         self.limiter = ProcessorLimiter(
             config.exchange.max_slowdown / 100, self._stepping_trainer_pid, self._model_buffer
         )
-        self.upload_limit = UploadLimit(config.exchange.max_bandwidth)
+        self.upload_limit: UploadLimit = (
+            UploadLimit(config.exchange.max_bandwidth) if first is None else first.upload_limit
+        )
         self.exchange_pause = ExchangePause(self.model_context, self._engine, self._wake_trainer)
         self._log = EventLog("node")
         self._script_position = ScriptPosition(self.run)
@@ -159,6 +170,7 @@ class DaemonNode:
             checkpointing=self.checkpointing,
             throttle=Throttle(self.limiter, self.upload_limit),
             exchange_pause=self.exchange_pause,
+            is_later=first is not None,
         )
         self.session = Session(identity, self._session_context, self._session_callbacks())
 
@@ -199,6 +211,11 @@ class DaemonNode:
     def outbound_only(self) -> bool:
         """Whether other nodes cannot connect to this one at present."""
         return self.session.membership.swim.self_member.outbound_only
+
+    @property
+    def model_path(self) -> Path:
+        """The file for the final model of this training."""
+        return model_path(self.config.folder)
 
     @property
     def wrote_model(self) -> bool:
@@ -334,7 +351,15 @@ class DaemonNode:
     async def _note_finish(self) -> None:
         """Record, and announce, that the run is finished."""
         samples = 0 if self.session.finish.agreed is None else self.session.finish.agreed.samples_total
-        await self.run_store.finish(written_path(self.config.folder / MODEL_FILE), self.script, samples)
+        await self.run_store.finish(written_path(self.model_path), self.script, samples)
+
+    async def close_open_run(self) -> None:
+        """Finish a run whose scripts have ended before its target, as the script has gone on to its next training."""
+        if self._finish_task is not None:
+            await asyncio.wait({self._finish_task})
+        if self.phase is Phase.FINISHED and not self.run_store.is_finished:
+            self.run_store.close_here()
+            await self._note_finish()
 
     def script_ended_well(self) -> None:
         """Record that the script has run to its end, so that a start on the finished run does not repeat it."""
@@ -561,6 +586,7 @@ class DaemonNode:
             initial_digests=training.initial_digests,
             final_digests=training.final_digests,
             data_sums=training.data.of_run,
+            setup=training.setup,
             frozen=training.frozen,
             folder=self.checkpointing.trainer_folder,
             best=self.session.best_models.path,

@@ -97,6 +97,8 @@ class SessionContext:
     checkpointing: Checkpointing
     throttle: Throttle
     exchange_pause: ExchangePause
+    is_later: bool = False
+    """Whether this is a later training of the script. Its node asks no seeds: it calls the members of the first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -295,6 +297,7 @@ class Session:
             initial_digests=lambda: context.training.initial_digests,
             adopt_frozen=lambda: context.training.ready.adopt_frozen,
             data=context.training.data,
+            check_setup=context.training.check_setup,
         )
         self.adopter = Adopter(
             identity=self.identity,
@@ -575,7 +578,7 @@ def _membership(
 ) -> MembershipIo:
     """Create the membership of a node that starts under this identity."""
     network, rng = context.config.network, context.rng
-    resolver = SeedResolver([parse_seed(text) for text in network.seeds], rng)
+    resolver = SeedResolver([parse_seed(text) for text in network.seeds if not context.is_later], rng)
     swim = membership_of(network, identity, context.run_id, context.address, resolver, rng, context.run)
     hooks = MembershipCallbacks(
         changed=callbacks.member_changed,
@@ -586,7 +589,7 @@ def _membership(
         newer_boot_known=callbacks.newer_boot_known,
     )
     reachability = None
-    if is_undecided(context.config):
+    if is_undecided(context.config) and not context.is_later:
         reachability = Reachability(context.config, context.address, context.transport, callbacks.address_differs)
     return MembershipIo(
         swim,
@@ -597,6 +600,7 @@ def _membership(
         resolver,
         reachability,
         returning=returning,
+        logs_members=not context.is_later,
     )
 
 

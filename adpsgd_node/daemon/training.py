@@ -15,13 +15,14 @@ import numpy as np
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.core.joining.run_data import RunData
+from adpsgd_node.core.joining.setup import NO_SETUP, Setup, differences
 from adpsgd_node.core.rate_history import RateHistory
 from adpsgd_node.core.tensor import FrozenDigests, Segment, TensorSpec
 from adpsgd_node.errors import SchemaMismatchError
 from adpsgd_node.model_buffer import Layout, ModelBuffer, SharedModelBuffer, StagedModelBuffer
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Command, DataParallelRank, write_place
 from adpsgd_node.model_buffer.layout import describe_difference
-from adpsgd_node.text import join_names
+from adpsgd_node.text import join_names, printable
 from adpsgd_node.wire.trainer import Ready
 
 RECOVERY_CHECK_S = 1.0
@@ -75,6 +76,11 @@ class TrainerView:
         """Digests of the tensors that must be equal on all nodes, from this node's first script."""
         self.final_digests: FrozenDigests | None = None
         """The same digests after the trainer's last step; None before."""
+        self.setup = NO_SETUP
+        self.compares_setup = False
+        """Whether peers must have the same `setup`. That holds for a later training that this node has yet to begin."""
+        self.setup_difference = ""
+        """In what a peer's settings have differed."""
         self.data = RunData()
         self.ready = Ready()
         """The script's latest `Ready`, without `rest`: it has the options of `join` that the daemon needs."""
@@ -354,6 +360,19 @@ class TrainerView:
         """Drop a poisoned model buffer after its trainer has ended: the next trainer starts from a peer's model."""
         self._retire()
         self.poison = ""
+
+    def close(self) -> None:
+        """Release the model's memory, as this node has left the training."""
+        self._retire()
+        if self.result is not None:
+            self.result.close()
+            self.result = None
+
+    def check_setup(self, theirs: Setup) -> None:
+        """Raise `SchemaMismatchError` if a peer has set up this training in another way."""
+        if self.compares_setup and (found := differences(self.setup, theirs)):
+            self.setup_difference = printable("; ".join(found))
+            raise SchemaMismatchError(f"another node has other settings for this training: {self.setup_difference}")
 
     def _retire(self) -> None:
         """Close the model buffer, but keep its counters."""

@@ -325,8 +325,6 @@ class Header(ctypes.Union):
     """Seconds that the script has spent on steps that change nothing."""
     dry_s = _Field(_TRAINER + 712, REAL, float)
     """Seconds that the script has spent on dry iterations between its real ones. They are no part of `no_op_s`."""
-    outside_s = _Field(_TRAINER + 688, REAL, float)
-    """Seconds for which the script has trained alone after its node has finished, as in a later fold."""
     makes_all_steps = _Field(_TRAINER + 696, WHOLE, int)
     """1 if the script's loop is as long on each node as on one machine, so that the run saves no time."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)

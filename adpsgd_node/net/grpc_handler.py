@@ -18,10 +18,19 @@ import grpc.aio
 
 from adpsgd_node.errors import AdpsgdError, ImpersonationError, WireError
 from adpsgd_node.net.bulk.listener import BulkListener
-from adpsgd_node.net.bulk.pool import BulkAnswerStream
+from adpsgd_node.net.bulk.pool import BulkAnswerStream, metadata_value
 from adpsgd_node.net.bulk.pooled_server import PooledServer
 from adpsgd_node.net.grpc_stream import AnswerStream
-from adpsgd_node.net.transport import CALLER, PROVEN_NAMES, Method, StreamHandler, StreamMethod, UnaryHandler
+from adpsgd_node.net.transport import (
+    CALLER,
+    PROVEN_NAMES,
+    TRAINING,
+    TRAINING_KEY,
+    Method,
+    StreamHandler,
+    StreamMethod,
+    UnaryHandler,
+)
 from adpsgd_node.system.utf8 import as_utf8
 
 HANDLER_END_S = 5.0
@@ -160,11 +169,12 @@ class HandlerSet:
             await _let_end(task)
 
     async def _admit(self, context: grpc.aio.ServicerContext) -> None:
-        """Set `CALLER`, and `PROVEN_NAMES` if certificates prove names, for the handler of this call; or end it."""
+        """Set `CALLER`, `TRAINING`, and `PROVEN_NAMES` if certificates prove names, for this call; or end it."""
         caller = self._caller(context.peer())
         CALLER.set(caller or "")  # set for this call's task; the handler's task copies it
         if why := "this port is private: call the node at the port of --listen" if caller is None else self._refusal():
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, why)
+        TRAINING.set(metadata_value(context.invocation_metadata(), TRAINING_KEY) or "")
         if self._prove_names:
             names = context.auth_context().get("x509_subject_alternative_name", ())
             PROVEN_NAMES.set(frozenset(name.decode(errors="replace") for name in names))

@@ -35,6 +35,8 @@ from adpsgd_node.net.probe import why_unanswered
 from adpsgd_node.net.shared_port import OTHER_USER, PRIVATE_HOST, SharedPort, listens_for_other_user, may_call
 from adpsgd_node.net.tls.diagnosis import why_refused
 from adpsgd_node.net.transport import (
+    TRAINING,
+    TRAINING_KEY,
     Arrivals,
     Method,
     Stream,
@@ -143,7 +145,7 @@ class GrpcTransport(Transport):
             began = time.monotonic()
             try:
                 answer: bytes = await channel.unary_unary(method.value)(
-                    request, timeout=timeout_s, wait_for_ready=False
+                    request, timeout=timeout_s, wait_for_ready=False, metadata=_training() or None
                 )
             except asyncio.CancelledError as error:
                 if task_is_cancelled():
@@ -178,14 +180,14 @@ class GrpcTransport(Transport):
 
         Otherwise, and with 0 connections, gRPC carries it.
         """
-        kind = self._credentials.current(), self._channels.expected_name(peer), connections
+        kind = self._credentials.current(), self._channels.expected_name(peer), connections, TRAINING.get()
         name = f"{method.value} to {peer}"
         if connections and (idle_pooled := self._pool.take(peer, method, kind)) is not None:
             return self._stream_on(idle_pooled, peer, method, name)
         self._check_listener(peer)
         channel = await self._channels.acquire(peer)
         salt = secrets.token_bytes(SALT_BYTES) if self._credentials.secure and connections else b""
-        question = _question(connections, salt)
+        question = (*_question(connections, salt), *_training()) or None
         try:
             call = channel.stream_stream(method.value)(wait_for_ready=False, metadata=question)
         except RPC_FAILURES as error:
@@ -288,9 +290,14 @@ class GrpcTransport(Transport):
         self._pool.break_off()
 
 
-def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...] | None:
+def _question(connections: int, salt: bytes) -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a caller asks for so many bulk connections. salt: empty without TLS."""
     if not connections:
-        return None
+        return ()
     count = BULK_KEY, str(connections)
     return (count, (SEAL_KEY, salt.hex())) if salt else (count,)
+
+
+def _training() -> tuple[tuple[str, str], ...]:
+    """Return the metadata that names the training of the present call."""
+    return ((TRAINING_KEY, label),) if (label := TRAINING.get()) else ()

@@ -52,6 +52,12 @@ CALLER: ContextVar[str] = ContextVar("CALLER", default="")
 PROVEN_NAMES: ContextVar[frozenset[str] | None] = ContextVar("PROVEN_NAMES", default=None)
 """Names in the caller's certificate; None: certificates prove no names in this run."""
 
+TRAINING: ContextVar[str] = ContextVar("TRAINING", default="")
+"""The label of the training to which a call belongs, for its caller and for its handler; see `net.of_training`."""
+
+TRAINING_KEY = "adpsgd-training"
+"""The key of gRPC's metadata that has this label, unless it is empty."""
+
 
 class Method(enum.Enum):
     """Unary methods; the value is the gRPC path."""

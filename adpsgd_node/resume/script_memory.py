@@ -179,6 +179,8 @@ class ScriptMemory:
         stored = self._read(self._files) if self._files else None
         if self._files is not None:
             self._files.learn(others=host.other_folders, earlier=stored.stamps if stored else ())
+            if host.leads:
+                self._files.show_own_models()
         self._stored = stored or Snapshot()
         """The snapshot from before the restart, which the script has yet to reach while it is `Phase.REPEATING`."""
         self._phase = Phase.SKIPPING if stored is None else Phase.REPEATING
@@ -836,11 +838,23 @@ class ScriptMemory:
             self._unsure = None
             self._end_catching_up(files)
         if self._phase is Phase.TRAINING:
-            files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
-            files.before_undo = files.before_early_undo = lambda _: None
-            for line in self._better.take_notes() if self._better else ():
-                self._host.inform(line)
-            self._undo.close()
+            self._leave_files(files)
+
+    def training_ended(self) -> None:
+        """End the catching up of a script whose node has detached, as the script has this training behind it."""
+        if (files := self._files) is None:
+            return
+        self.loop_ended(is_last=True)
+        if self.is_catching_up:  # the node has left without finishing
+            self._end_catching_up(files)
+        self._leave_files(files)
+
+    def _leave_files(self, files: KeptFiles) -> None:
+        files.before_access, files.on_change = lambda: None, lambda _: None  # these would keep the model alive
+        files.before_undo = files.before_early_undo = lambda _: None
+        for line in self._better.take_notes() if self._better else ():
+            self._host.inform(line)
+        self._undo.close()
 
     def _at_exit(self) -> None:
         if self._files is not None and self._thread[0] == os.getpid():

@@ -14,8 +14,7 @@ from typing import NamedTuple
 from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.loops import is_over_phases
 from adpsgd_node.source.scope import AROUND_TRAINING, Scope
-from adpsgd_node.source.stages import trains_again
-from adpsgd_node.source.syntax import Loop, assigned, called_name, shown_place, variables, walk
+from adpsgd_node.source.syntax import Loop, assigned, called_name, variables, walk
 from adpsgd_node.source.values import is_plain
 
 
@@ -30,22 +29,16 @@ Calls = tuple[Call, ...]
 """A stack of the script, the outermost call first."""
 
 
-class Repetition(NamedTuple):
-    """How a script may go on to further trainings."""
-
-    place: str = ""
-    """What repeats the training, for a message; empty if the source shows nothing."""
-    values: str = ""
-    """The present values of the outer loops' variables, such as the number of the fold."""
-
-
 def present_calls() -> Calls:
     """Return the script's present stack."""
     return tuple(Call(running.scope, running.line) for running in reversed(running_frames()))
 
 
-def set_aside(creations: Sequence[Calls], around_pass: Sequence[Loop]) -> Repetition:
+def set_aside(creations: Sequence[Calls], around_pass: Sequence[Loop]) -> str | None:
     """Add the outer loops and the functions around the present training to `AROUND_TRAINING`.
+
+    Returns the *round*: the values of the outer loops' variables, such as the number of the fold. Returns None if the
+    training has no loop of its own.
 
     creations: the calls that have created each of the training's optimizers.
     around_pass: the result of `loops_around_pass` for the training pass.
@@ -54,8 +47,8 @@ def set_aside(creations: Sequence[Calls], around_pass: Sequence[Loop]) -> Repeti
     loops = [(loop, running) for running in frames for loop in running.loops]
     renewing = set.intersection(*(set(_renewing(calls, frames)) for calls in creations))
     count = max((number for number, (loop, _) in enumerate(loops, 1) if loop in renewing), default=0)
-    if count == len(loops):  # the training has no loop of its own
-        return Repetition()
+    if count == len(loops):
+        return None
     # `for run in range(args.runs):` with one run. The loop over epochs stays, even if it has only one round.
     with_passes = [
         at for at, (loop, running) in enumerate(loops) if loop in around_pass and not is_over_phases(loop, running)
@@ -63,29 +56,23 @@ def set_aside(creations: Sequence[Calls], around_pass: Sequence[Loop]) -> Repeti
     while count < max(with_passes, default=0) and _has_one_round(*loops[count]):
         count += 1
     AROUND_TRAINING.update(loop for loop, _ in loops[:count])
-    repetition = _repetition(loops[:count])
-    has_more_training = bool(renewing) and trains_again(frames)
     AROUND_TRAINING.update(renewing)
-    # `[fit(fold) for fold in folds]`, or `fit(0); fit(1)`.
-    if has_more_training and not repetition.place and not trains_again(frames):
-        return Repetition("a further call")
-    return repetition
+    return _round(loops[:count])
 
 
-def repetition_of_call() -> Repetition:
-    """Return how the running loops may repeat a call that has a whole training, as `trainer.train()` has."""
-    return _repetition([(loop, running) for running in reversed(running_frames()) for loop in running.loops])
+def round_of_call() -> str:
+    """Return the round of the loops around a call that has a whole training, as `trainer.train()` has."""
+    return _round([(loop, running) for running in reversed(running_frames()) for loop in running.loops])
 
 
-def _repetition(loops: Sequence[tuple[Loop, Running]]) -> Repetition:
-    place = ""
+def _round(loops: Sequence[tuple[Loop, Running]]) -> str:
     values = []
     for loop, running in loops:
-        if not _has_one_round(loop, running):
-            place = f"the loop at {shown_place(running.scope.file, loop.lineno)}"
-            targets = variables(loop.target) if isinstance(loop, ast.For) else []
-            values += [value for value in map(running.value, targets) if type(value) in (int, float, str)]
-    return Repetition(place, repr(values) if values else "")
+        if isinstance(loop, ast.For) and not _has_one_round(loop, running):
+            values += [
+                value for value in map(running.value, variables(loop.target)) if type(value) in (int, float, str)
+            ]
+    return repr(values) if values else ""
 
 
 def _has_one_round(loop: Loop, running: Running) -> bool:

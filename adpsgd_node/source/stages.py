@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
+import itertools
 import sys
 from collections import ChainMap, Counter
 from collections.abc import Iterator, Sequence
@@ -33,7 +34,8 @@ _COMPREHENSION = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 def trains_again(frames: Sequence[Running]) -> bool:
     """Return whether the script may train again after its outermost loop, as a second stage does.
 
-    A call of a function in `AROUND_TRAINING` does not count, as it creates a new optimizer.
+    A call of a function in `AROUND_TRAINING` does not count, as it creates a new optimizer. Nor does the
+    code that follows the creation of one, which begins the script's next training.
 
     frames: the functions that are running during an optimizer step, the outermost first.
     """
@@ -46,6 +48,7 @@ def trains_again(frames: Sequence[Running]) -> bool:
             if calls_stage and any(_repeats_call(one, running.line) for one in walk([running.statement])):
                 return True
             later = _following(running.scope.node.body, (loops[0].end_lineno or 0) if loops else running.line)
+            later = list(itertools.takewhile(functools.partial(_keeps_optimizer, running), later))
             returns = [one for one in walk(loops[:1]) if isinstance(one, ast.Return)]
             if search.trains([*later, *returns], running.variables, in_loop=False):
                 return True
@@ -57,6 +60,15 @@ def trains_again(frames: Sequence[Running]) -> bool:
         if loops:
             break
     return False
+
+
+def _keeps_optimizer(running: Running, statement: ast.stmt) -> bool:
+    """Return False for a statement that plainly creates an optimizer, as `optimizer = Adam(...)` does."""
+    match statement:
+        case ast.Assign(_, ast.Call(called)) | ast.AnnAssign(_, _, ast.Call(called)):
+            kind, base = running.value(called), getattr(sys.modules.get("torch.optim"), "Optimizer", None)
+            return not (base is not None and issubclass(type(kind), type) and issubclass(kind, base))
+    return True
 
 
 def begins_again(running: Running) -> bool:

@@ -33,7 +33,7 @@ class Patch(enum.Enum):
         "`Pickler.dump` and `Pickler.save` of datasets, and `nestedglobals` of dill",
         "hash the original code, so that datasets finds the cache of plain Python",
     )
-    OPTIMIZERS = Scope.AUTO, "`Optimizer.__init__`", "find the script's optimizers"
+    OPTIMIZERS = Scope.AUTO, "`Optimizer.__init__` and `add_param_group`", "find the script's optimizers"
     BACKWARD = Scope.AUTO, "`torch.autograd.backward`", "join at the first backward pass, and read the loss"
     GRAD_SCALER = Scope.AUTO, "`GradScaler.scale` and `GradScaler.update`", "report the loss without the scale"
     CLIPPING = (
@@ -41,7 +41,7 @@ class Patch(enum.Enum):
         "`clip_grad_norm_`, `clip_grad_value_`, `clip_grads_with_norm_` and `GradScaler.unscale_`",
         "tell these from a script that divides a summed gradient",
     )
-    FIRST_STEP = Scope.AUTO, "`step` of a new optimizer", "join or finish before its first step"
+    FIRST_STEP = Scope.AUTO, "`step` of an optimizer that has not joined", "join or finish before its first step"
     PASSES = (
         Scope.AUTO,
         "`__init__`, `__iter__` and `_get_iterator` of DataLoader, and `__iter__` of its subclasses",

@@ -24,6 +24,7 @@ from adpsgd_node.model_buffer.header import STACK_SIGNAL
 from adpsgd_node.resume.files.config_files import CONFIG_FILES
 from adpsgd_node.system.given_seeds import unseeded
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
+from adpsgd_node.trainer.data.data_watch import sums_at_join
 from adpsgd_node.trainer.link import MAX_DESCRIPTORS, OTHER_VERSION, DaemonLink
 from adpsgd_node.trainer.model.embeddings import is_mostly_embeddings
 from adpsgd_node.trainer.rate.scaled_rate import first_scalable, is_adaptive
@@ -167,12 +168,15 @@ class DaemonConnection:
             os.close(fd)
 
 
-def connect(options: Mapping[str, object], *, launched: bool = False) -> tuple[DaemonLink, DaemonChild | None]:
+def connect(
+    options: Mapping[str, object], *, launched: bool = False, is_later: bool = False
+) -> tuple[DaemonLink, DaemonChild | None]:
     """Connect to the daemon that started this script, or start a daemon with `options`.
 
     Returns the link, and the daemon's process if this call has started it.
 
     launched: whether torchrun or another launcher has started this process, even as its only process.
+    is_later: whether `--auto` joins with a later training of the script, which needs a connection of its own.
     """
     fd = trainer_fd()
     if fd is None:
@@ -184,21 +188,22 @@ def connect(options: Mapping[str, object], *, launched: bool = False) -> tuple[D
             f"adpsgd_node.join() ignores the options {', '.join(given)}, because `adpsgd-node up` has started this "
             "script: give these options to `adpsgd-node up` instead"
         )
-    return DaemonLink.reuse() or _daemon_link(fd, launched=launched), None
+    return DaemonLink.reuse() or _daemon_link(fd, launched=launched, is_later=is_later), None
 
 
-def _daemon_link(fd: int, *, launched: bool) -> DaemonLink:
+def _daemon_link(fd: int, *, launched: bool, is_later: bool) -> DaemonLink:
     """Connect to the daemon that started this script, through the inherited descriptor `fd` or a socket file.
 
-    Only the first call in a process may use the socket file. Raises `DaemonLostError` if there is no connection.
+    Only the first call in a process, and that of a later training, may use the socket file. Raises `DaemonLostError` if
+    there is no connection.
 
     launched: whether a launcher has started this process. Launchers close inherited descriptors, so the socket file is
         preferred then.
     """
     global _connected
-    path = None if _connected else trainer_socket()
+    path = None if _connected and not is_later else trainer_socket()
     _connected = True
-    if not launched or path is None:
+    if not (launched or is_later) or path is None:
         try:
             return DaemonLink.from_descriptor(fd)
         except DaemonLostError:
@@ -251,9 +256,15 @@ def attach(
             code=encode_imported(code),
             code_paths=tuple(os.fsencode(paths[name]) for name in sorted(code.files)),
             unseeded=unseeded(),
+            ordinal=training.place.ordinal,
+            origins=training.place.origins,
+            round=training.place.round,
+            has_resumed=training.has_resumed,
+            data_sums=sums_at_join(),
         )
     )
-    attached = link.receive(Attached, ANSWER_LIMIT_S)
+    # Between two trainings, the daemon also writes the files of the earlier one.
+    attached = link.receive(Attached, None if training.place.ordinal > 1 else ANSWER_LIMIT_S)
     link.watch(attached.daemon_pid)
     descriptors = link.take_descriptors()
     if len(descriptors) != MAX_DESCRIPTORS:

@@ -44,7 +44,6 @@ from adpsgd_node.trainer.algorithms.choice import listener_of
 from adpsgd_node.trainer.attach import DaemonChild, DaemonConnection, attach, connect
 from adpsgd_node.trainer.checkpoint.state import resume
 from adpsgd_node.trainer.checkpoint.user_state import Stateful, UserState
-from adpsgd_node.trainer.data.data_watch import sums_at_join
 from adpsgd_node.trainer.device.copy_engine import (
     BlockingCopyEngine,
     CopyEngine,
@@ -198,14 +197,13 @@ def join(
     digests = fingerprint.at_join
     ready = Ready(
         adopt_frozen=adopt_frozen,
-        data_sums=sums_at_join(),
         weights=digests.weights[0],
         optimizer=digests.optimizer[0],
         first_weights=digests.weights[OF_FIRST_ROWS],
         first_moments=digests.optimizer[OF_FIRST_ROWS],
     )
 
-    attempt = _JoinAttempt(call, inventory, rank)
+    attempt = _JoinAttempt(call, inventory, rank, is_later=training.place.ordinal > 1)
     try:
         with torch.inference_mode(False):  # each step writes to the tensors made here, even outside that mode
             return _kept(attempt.make_node(training, user, ready, staged=use_staging))
@@ -217,15 +215,16 @@ def join(
 class _JoinAttempt:
     """Takes rank 0 from its first contact with the daemon to a node, and holds what a failure must release."""
 
-    def __init__(self, call: JoinCall, inventory: Inventory, rank: Rank | None) -> None:
-        """Connect to the daemon that has started the script, or start one."""
+    def __init__(self, call: JoinCall, inventory: Inventory, rank: Rank | None, *, is_later: bool) -> None:
+        """Connect to the daemon that has started the script, or start one. For `is_later`, see `connect`."""
         self._call = call
         self._inventory = inventory
         self._rank = rank
         self._rank_count = 1 if rank is None else rank.count
         self._meeting = open_meeting(rank.meeting) if rank is not None and rank.count > 1 else None
         """The socket to which the other ranks connect."""
-        self._link, self._own_daemon = connect(call.options, launched=self._rank_count > 1 or is_launched())
+        launched = self._rank_count > 1 or is_launched()
+        self._link, self._own_daemon = connect(call.options, launched=launched, is_later=is_later)
         self._connection: DaemonConnection | None = None
         self._replica: Replica | None = None
         self._reader: TensorReader | None = None

@@ -35,7 +35,7 @@ from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.data.stream_position import RowCount
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.rate.override import override, plain_type
+from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
 from adpsgd_node.trainer.seeds import chosen_seed
@@ -153,6 +153,18 @@ class AssignedLoader:
             object.__setattr__(loader, name, self._batches)  # DataLoader's own `__setattr__` forbids this
             _end_workers(loader)
         loop.add_data(0 if self._batches is None else self.order().size)
+        loop.changed_loaders.add(self)
+
+    def release(self) -> None:
+        """Give the loader its own sampler and class back, for the script's next training."""
+        loader = self.loader
+        if self._batches is not None:
+            object.__setattr__(
+                loader, "sampler" if loader.batch_sampler is None else "batch_sampler", self._batches.own
+            )
+        if isinstance(loader, DataLoader):
+            _end_workers(loader)
+        give_back_type(loader)
 
     def __reduce__(self) -> Any:
         return type(None), ()  # a copy of the loader is an ordinary loader, which is not tied to the run

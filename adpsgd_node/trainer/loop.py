@@ -112,6 +112,13 @@ class LoopHost:
     script_folder: str
     """See `Attached.script_folder`."""
     agreement: AgreementHost
+    number: int = 1
+    """The number of this training among the script's."""
+
+
+class ChangedLoader(Protocol):
+    def release(self) -> None:
+        """Make the script's loader as it was before the node has changed it."""
 
 
 class LoopListener(Protocol):
@@ -229,6 +236,7 @@ class Loop:
         """The same for an unchanged script with a loader, from its first step without a new batch of a pass."""
         self._seeds = itertools.count()
         self._handles: list[Any] = []
+        self.changed_loaders = weakref.WeakSet[ChangedLoader]()
         self.rates = Rates(training, restored, self.steps, self.run, self.check, host.plateau, self.nodes)
         self.memory = ScriptMemory(self._memory_host())
         self.agreement = Agreements(host.agreement, self.on_all_ranks)
@@ -676,8 +684,6 @@ class Loop:
         self._skips_step = False
         if self.steps.no_op:
             self.unshared_time.no_op_step()
-        elif self.steps.detached:
-            self.unshared_time.outside_step()
         if self.steps.detached:
             self.driver.after_step()
             return 0
@@ -761,20 +767,26 @@ class Loop:
         self.memory.close(finished=finished)
         if self._finished:
             optimizers, counted = self.training.optimizers, self.training.counted_index
-            StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
+            hooks = StepHooks(optimizers, _nothing, self.end_step, begin=self.begin_step, counted_index=counted)
+            self._handles.append(hooks)
         else:
-            for handle in self._handles:
-                handle.remove()
-            if self.has_all_iterations:
-                self.driver.release()
-                ITERATIONS.stop()
+            self._remove_hooks()
 
     def release(self) -> None:
-        """Let the script's loaders and counters work as under plain Python, if the node has finished."""
-        if self._finished:
-            self._finished = False
-            self._weights.forget()
+        """Let the script's optimizers, loaders and files work as under plain Python. The node must have detached."""
+        self._finished = False
+        self._weights.forget()
+        self.memory.training_ended()
+        self._remove_hooks()
+        for loader in list(self.changed_loaders):
+            loader.release()
+
+    def _remove_hooks(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+        if self.has_all_iterations:
             self.driver.release()
+            ITERATIONS.stop()
 
     def _end_summary(self) -> None:
         if self.summarize is not None:

@@ -612,7 +612,7 @@ class Node:
         if agreed.best:
             self._take_best(Path(agreed.best))
         path, failure = self._save(agreed) if attached.output else (None, "")
-        if path is not None and is_model_of(Path(attached.output), path) and not failure:
+        if path is not None and is_model_of(self._model_folder, path) and not failure:
             write_pretrained_files(self._training.model, path.parent)
         self._header.trainer_state = TrainerState.FINISHED
         link.send(Saved(str(path) if path else "", failure))
@@ -647,7 +647,7 @@ class Node:
         except TrainerError as error:
             if not isinstance(error.__cause__, OSError):
                 raise
-            path, why = Path(attached.output) / MODEL_FILE, error.__cause__.strerror or str(error.__cause__)
+            path, why = self._model_folder / MODEL_FILE, error.__cause__.strerror or str(error.__cause__)
         if not self._frozen.files_complete and not agreed.best:  # only this process has the whole model
             with contextlib.suppress(TrainerError, OSError):  # if this fails too, leave the file to the daemon
                 other = Path(tempfile.mkdtemp(prefix=f"{attached.run_id}.{attached.node}."))
@@ -662,8 +662,12 @@ class Node:
 
     def _write_model(self, agreed: Agreed) -> Path:
         """Write the model file to the output folder, and return its path."""
+        return save_model(self._model_folder, self._training.model, self._connection.attached, agreed)
+
+    @property
+    def _model_folder(self) -> Path:
         attached = self._connection.attached
-        return save_model(Path(attached.output), self._training.model, attached, agreed)
+        return Path(attached.model_folder or attached.output)
 
     def _leave(self, state: TrainerState) -> None:
         """Detach: remove all hooks and handlers, save a last state, and close the connection to the daemon.
@@ -767,6 +771,7 @@ class Node:
             keeps_best=lambda: self._keeps_best,
             vote_to_end=functools.partial(self.end_run, vote=True),
             script_folder=self._connection.attached.script_folder,
+            number=self._connection.attached.training,
             agreement=self._agreement_host(),
         )
 

@@ -2,7 +2,7 @@
 
 | question                                    | if the answer is no                                                    |
 |---------------------------------------------|------------------------------------------------------------------------|
-| is it the run's optimizer?                  | `model/guard.py` stops the script; `auto/second_model.py` warns        |
+| is it the run's optimizer?                  | `model/guard.py` stops the script; `auto/trainings` begins a new one   |
 | is its batch one that the run has assigned? | a warning; a script under `--auto` stops if the batch is from another  |
 |                                             | loader                                                                 |
 | has the run yet to train its epoch?         | the step changes nothing, and a line says so. A loop that ends in      |

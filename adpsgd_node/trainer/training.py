@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -14,6 +16,31 @@ from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import WeightCopies
 from adpsgd_node.trainer.model.guard import ModelGuard
 from adpsgd_node.wire.trainer import Go
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingPlace:
+    """What `--auto` knows of a training's place among those of its script; see `Attach`."""
+
+    ordinal: int = 0
+    origins: tuple[str, ...] = ()
+    round: str = ""
+    has_stepped: bool = False
+    """Whether the optimizers have stepped in this process, so that their state comes from no checkpoint."""
+
+
+_OF_JOIN = TrainingPlace()
+_place = ContextVar("place", default=_OF_JOIN)
+
+
+@contextlib.contextmanager
+def joining_at(place: TrainingPlace) -> Iterator[None]:
+    """Give the calls of `join` in this block a place."""
+    token = _place.set(place)
+    try:
+        yield
+    finally:
+        _place.reset(token)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +73,13 @@ class Training:
     """The learning-rate schedulers that the script has named; None if they are to be found by a search of the heap."""
     fingerprint: Fingerprint | None = None
     """Recognizes the script's own checkpoints; None on ranks other than 0."""
+    place: TrainingPlace = field(default_factory=_place.get)
+
+    @property
+    def has_resumed(self) -> bool:
+        """Whether the script has loaded a state into an optimizer. Ask before the node restores one."""
+        states = (state for optimizer in self.optimizers for state in list(optimizer.state.values())[:1])
+        return not self.place.has_stepped and any(float(state.get("step", 1)) > 0 for state in states)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

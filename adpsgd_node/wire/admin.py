@@ -133,8 +133,8 @@ class Evidence:
     """Each live member that has never answered this node, with the addresses that were tried."""
     summary: tuple[str, ...] = ()
     """The lines that say what `--auto` has understood of the script."""
-    stays_outside: bool = False
-    """Whether the script trains later models, and does not join the run."""
+    training: int = 0
+    """The number of the script's present training, from its second on."""
 
 
 NOTHING_KNOWN = Evidence()

@@ -21,6 +21,7 @@ from adpsgd_node.core.age import MAX_PASSED_ON, Staleness, StalePeers
 from adpsgd_node.core.algorithms.baselines.a_psgd import MAX_SERVERS
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.assignment.data_sums import FIELDS, MAX_NUMBERS, NO_SUMS, DataSums
+from adpsgd_node.core.joining.setup import NO_SETUP, Setup
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run.best import Best, Handover
@@ -35,6 +36,7 @@ from adpsgd_node.wire.rule import (
     AS_IS,
     CHUNK_BYTES,
     CHUNK_COUNT,
+    DETAIL,
     NODE,
     SHORT_TEXT,
     TOTAL,
@@ -154,6 +156,8 @@ class OfferResponse:
     """The answer to `hand_over`."""
     data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
     """Describes the run's training data, if the answering node has the model."""
+    setup: Annotated[Setup, form(Setup, DETAIL)] = NO_SETUP
+    """The settings with which the answering node makes a later training of its script."""
 
 
 _REQUEST = form(OfferRequest)

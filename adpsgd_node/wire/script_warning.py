@@ -32,8 +32,6 @@ class Purpose(enum.StrEnum):
     """Log it at the level `debug`."""
     SUMMARY = "summary"
     """Keep it for `explain`, in place of the last summary."""
-    STAYS_OUTSIDE = "stays-outside"
-    """Log it, and do not expect the script to join the run."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,6 +181,15 @@ class Attach:
     """The absolute path of each file in `code`, in the order of their sorted names."""
     unseeded: Annotated[tuple[str, ...], many(_TEXT)] = ()
     """The modules from whose random generators the script draws with the seed that `--auto` has given them."""
+    ordinal: Annotated[int, _UINT32] = 0
+    """Counts the trainings of this start of a script under `--auto`, from 1; 0 for a script that calls `join`."""
+    origins: Annotated[tuple[str, ...], many(_TEXT)] = ()
+    round: str = ""
+    """See `TrainingRecord`."""
+    has_resumed: bool = False
+    """Whether the script's optimizers have a state."""
+    data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
+    """Describes the training data of a script under `--auto`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -229,6 +238,10 @@ class Attached:
     """Whether the script is to agree with others on each validated model, and to vote when it would stop early."""
     compute_calls: bool = False
     """Whether dry iterations compute every call, instead of repeating the results of the last real iteration."""
+    training: Annotated[int, _UINT32] = 1
+    """The number of this training among the script's."""
+    model_folder: str = ""
+    """Folder for the model file if that is not `output`, which then has the model of a later training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,8 +267,6 @@ class Ready:
     first_weights: str = ""
     first_moments: str = ""
     """The same of their first rows only, which do not depend on the number of ranks."""
-    data_sums: Annotated[DataSums, DATA_SUMS] = NO_SUMS
-    """Describes the training data of a script under `--auto`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,10 @@ class Script:
     clips: bool = True
     """Whether AdamW and Muon get a gradient whose norm is at most 1."""
     pretraining: Script | None = None
+    rows: int = 0
+    """The samples of a data set that is read in shuffled epochs. 0: each batch is drawn anew."""
+    validations: int = 0
+    """If above 0, the script validates so often, and its result is the model with the best validation."""
 
     def learning_rate_at(self, done: float) -> float:
         """Return the learning rate when the part `done` of the run is trained."""

@@ -6,6 +6,7 @@ exchanges of its step, and applied after them. The speed-up counts ticks, so exc
 
 from __future__ import annotations
 
+import functools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
@@ -16,7 +17,7 @@ from torch import Tensor
 
 from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.run.progress import ProgressCounter
-from rates.case import Case
+from rates.case import Case, Script
 from rates.links import InstantLinks, SlowLinks
 from rates.optimizers import updates_of
 from rates.replica import Replica
@@ -86,6 +87,8 @@ def _training(case: Case, first: Tensor, watch: Watcher | None) -> _Training:
     moments, computed = torch.zeros(2, len(replicas), len(first)), [0.0] * len(replicas)
     ticks, alone = 0, script.steps * script.accumulation
     run = Run(target=alone * script.batch)
+    draw = _Epochs(script, draws).draw if script.rows else functools.partial(script.problem.draw, draws=draws)
+    validated: list[tuple[float, Tensor]] = []
     # A plain loop ends with its last step, even if the run is not at its target.
     while run.progress < run.target and not (case.fixed_steps and all(replica.done >= 1 for replica in replicas)):
         pauses = case.pause[0] <= ticks / script.accumulation < case.pause[1]
@@ -102,7 +105,7 @@ def _training(case: Case, first: Tensor, watch: Watcher | None) -> _Training:
         for part, numbers in due.items():
             stepping = [replicas[number] for number in numbers]
             weights = torch.stack([replica.weights for replica in stepping])
-            losses, gradients = yield weights, script.problem.draw(len(numbers), part * script.batch, draws)
+            losses, gradients = yield weights, draw(len(numbers), part * script.batch)
             own = moments if len(numbers) == len(replicas) else moments[:, numbers]
             norms = torch.ones(len(numbers))
             if script.clips and script.optimizer != "SGD":
@@ -117,8 +120,28 @@ def _training(case: Case, first: Tensor, watch: Watcher | None) -> _Training:
         run = run._replace(progress=totals.weighted, extra=totals.extra)
         if watch is not None:
             watch(run.progress / run.target, replicas)
-    mean = mean_of(replicas)
+        if run.progress < run.target and len(validated) < script.validations * run.progress // run.target:
+            validated.append(_validated(script, replicas))
+    loss, mean = min([*validated, _validated(script, replicas)], key=lambda one: one[0])
     for replica in replicas:
         replica.buffer.close()
-    loss = script.problem.held_out_loss(mean)
-    return Result(mean, loss if math.isfinite(loss) else math.inf, alone / ticks)
+    return Result(mean, loss, alone / ticks)
+
+
+def _validated(script: Script, replicas: Sequence[Replica]) -> tuple[float, Tensor]:
+    loss = script.problem.held_out_loss(mean := mean_of(replicas))
+    return loss if math.isfinite(loss) else math.inf, mean
+
+
+class _Epochs:
+    """A fixed data set, from whose shuffled epochs all replicas take their batches."""
+
+    def __init__(self, script: Script, draws: torch.Generator) -> None:
+        self._data = script.problem.draw(1, script.rows, torch.Generator().manual_seed(1))[0]
+        self._draws, self._rest = draws, self._data[:0]
+
+    def draw(self, rows: int, batch: int) -> Tensor:
+        while len(self._rest) < rows * batch:
+            self._rest = torch.cat([self._rest, self._data[torch.randperm(len(self._data), generator=self._draws)]])
+        taken, self._rest = self._rest[: rows * batch], self._rest[rows * batch :]
+        return taken.unflatten(0, (rows, batch))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 INPUTS, WAVES, TEST_POINTS = 16, 32, 40_000
+NOISE = 0.3
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Perceptron:
 
     width: int
     outputs: int = 1
+    noise: float = NOISE
+    """The standard deviation of the noise in the training targets. Held-out targets always have `NOISE`."""
 
     def first_parameters(self, seeds: Sequence[int]) -> Tensor:
         """Return an untrained model for each seed, as `nn.Linear` initializes it."""
@@ -32,7 +35,7 @@ class Perceptron:
         points, (directions, mixture) = torch.randn(rows, batch, INPUTS + 1, generator=draws), self._teacher
         hidden = points[..., :-1] @ directions
         if self.outputs == 1:
-            points[..., -1] = (hidden + torch.arange(WAVES)).cos().sum(-1) / 3.5 + 0.3 * points[..., -1]
+            points[..., -1] = (hidden + torch.arange(WAVES)).cos().sum(-1) / 3.5 + self.noise * points[..., -1]
         else:
             points[..., -1] = (hidden.tanh() @ mixture).argmax(-1)
         return points
@@ -48,7 +51,11 @@ class Perceptron:
         return functional.cross_entropy(x.mT, targets.long(), reduction="none").mean(1)
 
     def held_out_loss(self, parameters: Tensor) -> float:
-        return self.losses(parameters[None], self.draw(1, TEST_POINTS, torch.Generator().manual_seed(99))).item()
+        return self.losses(parameters[None], self._held_out).item()
+
+    @functools.cached_property
+    def _held_out(self) -> Tensor:
+        return replace(self, noise=NOISE).draw(1, TEST_POINTS, torch.Generator().manual_seed(99))
 
     @property
     def _layers(self) -> list[tuple[int, int]]:

@@ -28,6 +28,10 @@ LANGUAGE = Script(SOURCE, "AdamW", 8e-3, 8, 3000, floor=0)
 FINE_TUNING = Script(MANUAL, "AdamW", 1e-3, 8, 800, floor=0, beta2=0.999, pretraining=LANGUAGE)
 SHORT = Script(Perceptron(64, 10), "AdamW", 2e-3, 128, 150, floor=0, warm_up=0, beta2=0.999, clips=False)
 OVERFITTING = replace(FINE_TUNING, problem=Model(32, "manual", 8192), learning_rate=4e-3)
+EARLY_BEST = Script(
+    Perceptron(128, noise=1.5), "AdamW", 0.01, 32, 400, floor=0, warm_up=0, beta2=0.999, rows=1280, validations=10
+)
+"""Ten epochs over a few noisy rows. Its best model is that of an early epoch."""
 TASKS = {
     "fine-tuning": FINE_TUNING,
     "language model": LANGUAGE,

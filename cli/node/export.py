@@ -105,7 +105,8 @@ def _of_last_ended(selector: NodeSelector) -> RunFolder | None:
 
 def _in_folder(selector: NodeSelector, top: Path) -> RunFolder | None:
     """Return the matching output folder at or below `top` that is furthest in its run. Raises `ExportError`."""
-    from adpsgd_node.checkpoint.run_folder import find_folders
+    from adpsgd_node.checkpoint.run_folder import find_folders, last_training
+    from adpsgd_node.resume.training_folders import later_numbers
 
     try:
         found = [
@@ -117,7 +118,11 @@ def _in_folder(selector: NodeSelector, top: Path) -> RunFolder | None:
         raise ExportError(f"cannot read {top}: {error.strerror or error}") from None
     if len(runs := sorted({folder.record.run_id for folder in found})) > 1:
         raise ExportError(f"{top} has checkpoints of several runs, {join_names(runs)}: choose one with --run")
-    return max(found, key=lambda folder: (folder.record.state.generation, folder.samples), default=None)
+
+    def progress(folder: RunFolder) -> tuple[int, list[int], int]:
+        return folder.record.state.generation, later_numbers(folder.path)[-1:], last_training(folder).samples
+
+    return last_training(max(found, key=progress)) if found else None
 
 
 def _export_stopped(folder: RunFolder, output: Path | None) -> None:

@@ -120,8 +120,9 @@ def number(value: float, digits: int = 4) -> str:
 
 def _header(status: Status) -> list[Text]:
     own = status.self_member
+    training = f", training {status.evidence.training}" * bool(status.evidence.training)
     lines = [
-        Text(f"run {status.run_id}, node {own.id.name}: {_doing(status)} at {own.address}", style="bold"),
+        Text(f"run {status.run_id}{training}, node {own.id.name}: {_doing(status)} at {own.address}", style="bold"),
         Text(
             f"step {status.step} of this node, {number(status.samples_per_s)} {status.progress.counted}/s, "
             f"loss {number(status.loss)}, "

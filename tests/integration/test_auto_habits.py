@@ -7,8 +7,6 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from support.node_process import NodeProcess, Nodes
@@ -148,59 +146,6 @@ print("forward had all calls:", len(calls) == 30)
     node = start(nodes, code, "--steps=15", *["--compute-calls"] * computes)
     assert await node.ended() == 0, node.text()
     assert f"forward had all calls: {computes}" in node.text()
-
-
-FOLD = "other = nn.Linear(8, 1)\nstage(other, sgd(other), loader, 2)\n"
-NEW_HEAD = "model[1] = nn.Linear(8, 5)\nstage(model, sgd(model), loader, 2)\nassert model[1].out_features == 5\n"
-
-
-@pytest.mark.parametrize(
-    ("second", "options"),
-    [
-        pytest.param(NEW_HEAD, [], id="new head before the end"),
-        pytest.param(NEW_HEAD, ["--epochs=3"], id="new head after the end", marks=pytest.mark.slow),
-        pytest.param(FOLD, ["--epochs=5"], id="fold before the end", marks=pytest.mark.slow),
-    ],
-)
-async def test_a_second_model_trains_alone_with_a_warning(nodes: Nodes, second: str, options: list[str]) -> None:
-    node = start(nodes, FIRST + "torch.save(model.state_dict(), 'first.pt')\n" + second, *options)
-    assert await node.ended() == 0, node.text()
-    assert [len(rows) for rows in stages(node)] == [3 * 320, 2 * 320]
-    assert ["from-script: a second model" in line for line in node.script_warnings()] == [True], node.text()
-    (last,) = (line for line in node.text().splitlines() if "training has ended, but" in line)
-    assert "a second model was trained on this node alone" in last
-    torch.testing.assert_close(load_file(node.model), torch.load(node.folder / "first.pt"))
-
-
-@pytest.mark.slow
-async def test_an_optimizer_that_first_steps_after_the_end_is_told_that_it_changes_nothing(nodes: Nodes) -> None:
-    node = start(nodes, "later = sgd(model)\n" + FIRST + "stage(model, later, loader, 1)\n", "--epochs=3")
-    assert await node.ended() == 0, node.text()
-    assert any("a second model or stage is not trained: later (SGD)" in line for line in node.script_warnings())
-
-
-@pytest.mark.slow
-async def test_a_second_trainer_trains_alone_with_a_warning(nodes: Nodes) -> None:
-    code = """
-import lightning
-class Module(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(8, 1)
-    def training_step(self, batch, _):
-        return self.layer(batch[0]).square().mean()
-    def configure_optimizers(self):
-        return sgd(self)
-for fold in range(2):
-    trainer = lightning.Trainer(max_epochs=2, barebones=True, accelerator="cpu")
-    trainer.fit(Module(), DataLoader(data, 32))
-    print("fold", fold, "has made", trainer.global_step)
-"""
-    node = start(nodes, code)
-    assert await node.ended() == 0, node.text()
-    assert "fold 1 has made 20" in node.text()
-    assert sum(": a second model" in line for line in node.script_warnings()) == 1
-    assert "a second model was trained on this node alone" in node.text()
 
 
 @pytest.mark.slow

@@ -81,9 +81,9 @@ for epoch in range(9):
         meter.count_calls()
     if epoch == 6:
         meter.count_operators()
-    if watch := getattr(sys.modules.get("adpsgd_node.auto.plain_loop"), "WATCH", None):
-        if watch._loop is not None:
-            watch._loop.division.forced = 3
+    if watch := getattr(sys.modules.get("adpsgd_node.auto.script_watch"), "WATCH", None):
+        if watch.trainings.present is not None:
+            watch.trainings.present.loop.division.forced = 3
     for index, inputs in enumerate(loader):
         (model(inputs.to(device)).square().mean() / 4).backward()
         if (index + 1) % 4 == 0:

@@ -37,6 +37,8 @@ from oracle.restarts import trial as restart_trial
 from oracle.restarts.plan import Plan, draw_plan, draw_with_habits
 from oracle.script import source
 from oracle.spelling import SCRIPT
+from oracle.trainings.judge import try_trainings
+from oracle.trainings.plan import TrainingsPlan, draw_trainings
 from oracle.trial import run
 
 from support.node_process import Nodes, node_group
@@ -57,6 +59,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", type=int, nargs="*", help="these seeds instead")
     parser.add_argument("--exact", action="store_true", help="draw scripts that must equal plain Python's exactly")
     parser.add_argument("--best", action="store_true", help="draw such scripts, which also keep their best model")
+    parser.add_argument("--trainings", action="store_true", help="draw scripts with stages or folds")
     parser.add_argument("--as-drawn", action="store_true", help="do not respell the scripts, or add habits to restarts")
     parser.add_argument("--of-0-3", action="store_true", help="draw the scripts that version 0.3.0 was tested with")
     parser.add_argument("--faults", action="store_true", help="run the scripts of known faults instead")
@@ -77,6 +80,8 @@ def chosen_scripts(given: argparse.Namespace) -> Mapping[str, Script]:
         return {f"seed {seed} exact": draw_exact(seed) for seed in seeds}
     if given.best:
         return {f"seed {seed} with a best model": draw_with_best(seed) for seed in seeds}
+    if given.trainings:
+        return {f"seed {seed} with several trainings": draw_trainings(seed) for seed in seeds}
     if given.faults:
         return FAULTS
     if given.restarts and given.as_drawn:
@@ -117,6 +122,8 @@ async def load_libraries(scripts: list[Script]) -> None:
 
 
 async def try_script(habits: Script, nodes: Nodes, program: Path | None, *, adascale: bool) -> Verdict:
+    if isinstance(habits, TrainingsPlan):
+        return await try_trainings(habits, nodes)
     if isinstance(habits, ExactPlan):
         return (best_judge if habits.keeps else exact_judge).judge(await exact_trial.run(habits, nodes))
     if isinstance(habits, Plan):

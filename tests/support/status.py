@@ -98,5 +98,5 @@ def example_evidence() -> Evidence:
         auto=True,
         unreached=("n9 at 10.0.0.9:7400",),
         summary=("  model:   net (Sequential), trained by optimizer (SGD)",),
-        stays_outside=True,
+        training=2,
     )

@@ -30,7 +30,7 @@ from support.fake_daemon import FakeDaemon
 from support.fork_server import ForkServer, program_socket, serve
 from support.patience import on_clock
 
-MODULES = ("torch", "torch._dynamo", "adpsgd_node.auto.__main__", "adpsgd_node.auto.plain_loop")
+MODULES = ("torch", "torch._dynamo", "adpsgd_node.auto.__main__", "adpsgd_node.auto.script_watch")
 LIMIT_S = 20.0
 
 START = """

@@ -41,12 +41,13 @@ class Readers:
         self._random: dict[str, Any] = {}
         """The states of the global generators during a read."""
 
-    def joined(self, loop: Loop, *, has_loader: bool) -> None:
+    def joined(self, loop: Loop, *, has_loader: bool, is_first: bool = True) -> None:
         """Note that the script has joined the run. Raises `ConfigError` if `--batches` cannot work.
 
         has_loader: whether the script trains on a DataLoader.
+        is_first: whether this is the script's first training. A later one need not read its batches in the same way.
         """
-        if not (names := auto_options().batches):
+        if not (names := auto_options().batches) or (not is_first and (has_loader or not self._early_reads)):
             return
         from adpsgd_node.auto.pace.reader_copies import ReaderCopies
         from adpsgd_node.trainer.randomness import random_states, seeded
@@ -63,6 +64,10 @@ class Readers:
         with seeded(seed_of(loop.host.run_id, "batches", loop.rank.index)):
             self._random = random_states(gpus=False)
         self._copies = ReaderCopies(loop, self._early_reads)
+
+    def training_ended(self) -> None:
+        """Count the further reads as those before the script's next training."""
+        self._early_reads, self._copies, self._random = 0, None, {}
 
     def read(self, reader: object, fetch: Callable[[], Any], part: tuple[str, ...] = ()) -> Any:
         """Return a reader's next batch, or a copy in its place. Call this from the function that the script calls.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -50,9 +51,13 @@ class PlainDriver(EpochDriver):
 
     skips_steps_after_end = True
 
-    def __init__(self, loop: Loop, *, has_loader: bool) -> None:
-        """Create it before the loop's first pass, and call `begin` after that."""
+    def __init__(self, loop: Loop, *, has_loader: bool, on_loop_end: Callable[[int], None] = lambda _: None) -> None:
+        """Create it before the loop's first pass, and call `begin` after that.
+
+        on_loop_end: gets the script's steps each time that it has left an outermost loop of this training.
+        """
         super().__init__(loop)
+        self._on_loop_end = on_loop_end
         self._pacer = Pacer(loop)
         self.planner = Planner(loop, self._pacer)
         self.cadence: BatchCadence | StepCadence = (
@@ -432,10 +437,10 @@ class PlainDriver(EpochDriver):
             self.finish(FinishReason.LOOP_LEFT)
         if is_last and loop.steps.detached:
             self.has_left_loop = True
-        if self._loops is not None and key == self._loops.outermost:
-            if (
-                self._rounds is not None
-            ):  # its frame would keep the script's files open, with their last lines unwritten
+        is_outermost = self._loops is not None and key == self._loops.outermost
+        if is_outermost:
+            # The frame that it holds would keep the script's files open, with their last lines unwritten.
+            if self._rounds is not None:
                 self._rounds.loop_ended()
             if ITERATIONS.is_on:
                 ITERATIONS.pause()
@@ -445,6 +450,16 @@ class PlainDriver(EpochDriver):
                 self._loops, self._counter, self._may_have_resumed = None, None, False
         if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:
             loop.memory.loop_ended(is_last=is_last)
+        if is_outermost:
+            self._on_loop_end(self._position.steps)
+
+    def is_in_loop(self) -> bool:
+        """Return whether the script is inside this training's loop, and so may make further steps of it."""
+        if self._loops is None:
+            return not self._position.steps
+        if self._loops.outermost is None:  # no source shows a loop
+            return not self.loop.steps.detached
+        return any(loop.key == self._loops.outermost for loop in Stack().loops)
 
     # Leaving trained epochs and steps
 

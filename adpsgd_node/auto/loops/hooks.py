@@ -82,7 +82,7 @@ def _leaving_of(key: str) -> Leaving | None:
 
 def cycle(function: Any) -> Any:
     """Return what the script calls in place of a function that it knows as `cycle`."""
-    if is_compiling() or function is not itertools.cycle or SCRIPT.is_outside_run:
+    if is_compiling() or function is not itertools.cycle:
         return function
     return _cycle
 

@@ -42,8 +42,6 @@ class ScriptState:
     """The rounds that each function's outermost loop has begun, by the loop's key."""
     recorded: dict[str, Leaving] = field(default_factory=dict)
     """The running loops whose rounds are recorded, by their keys: at most one over epochs, and one over steps."""
-    is_outside_run: bool = False
-    """Whether all that the script trains from here on is outside the run, as a later fold is."""
     exit_cause: int = 0
     """The part of the latest test with several causes that has ended a loop; see `early_stopping`."""
 

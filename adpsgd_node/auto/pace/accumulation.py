@@ -100,7 +100,7 @@ class Accumulation:
             return PIECES
         if self._changes_gradients:
             return "the script changes the gradients between the micro-batches of a step"
-        if any(one != micro_batches[0] for one in micro_batches):
+        if micro_batches[1:] != micro_batches[:-1]:
             return "the micro-batches of a step make different calls"
         if batches not in (None, len(micro_batches)):
             return f"a step has {self.backwards} backward passes for {batches} batches of the loader"

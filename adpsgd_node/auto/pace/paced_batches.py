@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -43,6 +44,22 @@ class PacedBatches(Batches):
         self._stream = None if assigned.has_indices else StreamLength(assigned)
         self._batches_had = self._copies_had = 0
         """The batches of this pass so far, and the copies among them. They include rounds that the script has left."""
+        self._begin_rest: Callable[[], Iterator[Any]] | None = None
+        self._rest: Iterator[Any] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the script has taken a batch of this pass, and may take further ones."""
+        return self._pass is not None and not self._pass.has_ended
+
+    @property
+    def awaits_next_training(self) -> bool:
+        """Whether the script has taken no batch since `hand_over`."""
+        return self._begin_rest is not None
+
+    def hand_over(self, begin: Callable[[], Iterator[Any]]) -> None:
+        """Go on with the pass that `begin` returns, as the script's next training has begun within this pass."""
+        self._begin_rest = begin
 
     def script_pass(self, handed: int = 0) -> ScriptPass:
         """Return the pass as the script sees it. handed: the batches that the script has taken before it joined."""
@@ -76,6 +93,12 @@ class PacedBatches(Batches):
         return order.listed_length(index_sampler(self.loader), inner.epoch) or length_of(self.loader) or order.length
 
     def _take(self) -> Any:
+        if self._begin_rest is not None:
+            begin, self._begin_rest = self._begin_rest, None
+            self._drop_batches()
+            self._rest = itertools.islice(begin(), self._pass.handed if self._pass else self._num_yielded, None)
+        if self._rest is not None:
+            return next(self._rest)
         if self._batches is None:
             self._begin()
         if self._has_partner:

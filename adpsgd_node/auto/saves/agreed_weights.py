@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 
 import torch
@@ -17,8 +17,10 @@ ELEMENTS = 256
 class AgreedWeights:
     """Has samples of a model's first, middle and last trained parameter, from the moment of its creation."""
 
-    def __init__(self, model: nn.Module) -> None:
-        trained = [(name, weight) for name, weight in model.named_parameters() if weight.requires_grad]
+    def __init__(self, model: nn.Module, frozen: Collection[int] = ()) -> None:
+        """frozen: the `id` of each parameter that is not trained, although it requires a gradient."""
+        named = model.named_parameters()
+        trained = [(name, weight) for name, weight in named if weight.requires_grad and id(weight) not in frozen]
         chosen = [*trained[:1], *trained[len(trained) // 2 :][:1], *trained[-1:]]
         self._samples = {f".{name}": (weight.shape, _sample(weight)) for name, weight in chosen if _is_plain(weight)}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 
 from torch import nn
 
@@ -17,7 +18,9 @@ MAX_MODELS = 1024
 class EpochModels:
     """The agreed models of one script."""
 
-    def __init__(self, loop: Loop, model: nn.Module) -> None:
+    def __init__(self, loop: Loop, model: nn.Module, frozen: Collection[int] = ()) -> None:
+        """For `frozen`, see `AgreedWeights`."""
+        self._frozen = frozen
         self.saved_differently = ""
         """Name of a node whose script has kept other models in its files; empty if none is known."""
         self.alike_nodes = 0
@@ -48,4 +51,4 @@ class EpochModels:
     def _note(self, agreed: AgreedModel) -> None:
         self.saved_differently = agreed.saved_differently
         self.alike_nodes = agreed.nodes if agreed.is_final and not agreed.saved_differently else 0
-        self._agreed.append((agreed.key, AgreedWeights(self._model)))
+        self._agreed.append((agreed.key, AgreedWeights(self._model, self._frozen)))

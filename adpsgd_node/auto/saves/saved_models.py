@@ -18,6 +18,7 @@ import functools
 import operator
 import os
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -49,9 +50,12 @@ class _Save:
 
 
 class SavedModels:
-    """The latest files that one script has written since it joined the run."""
+    """The latest files that a script has written since it joined with its present training."""
 
     def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
         self._node: Node | None = None
         self._model: nn.Module | None = None
         self._agreed: AgreedWeights | None = None
@@ -60,16 +64,14 @@ class SavedModels:
         """The epochs that the script has missed; None before it has joined, and on ranks other than 0."""
         self._loaded_early = False
         """Whether the script has loaded other weights between its last step and the agreement."""
-        self.is_closed = False
-        """Whether the script has gone on to another model, for whose files the run's model is no substitute."""
         self._pid = self._elements = 0
         self._shapes: set[tuple[int, ...]] = set()
         self._models, self._others = deque[_Save](maxlen=MAX_FILES), deque[_Save](maxlen=MAX_FILES)
         self._in_memory: _Save | None = None
         """A model that the script has saved to a buffer. Lightning and ultralytics write that to a file next."""
 
-    def watch(self, node: Node, model: nn.Module) -> None:
-        """Begin to note the saves of the model with which the script has joined."""
+    def watch(self, node: Node, model: nn.Module, frozen: Collection[int] = ()) -> None:
+        """Begin to note the saves of the model with which the script has joined. For `frozen`, see `AgreedWeights`."""
         from torch.nn.parameter import is_lazy
 
         from adpsgd_node.auto.saves.agreed_weights import AgreedWeights
@@ -78,14 +80,14 @@ class SavedModels:
         from adpsgd_node.trainer.node import loop_of, when_agreed
 
         def agreed(has_loaded: bool) -> None:
-            self._agreed, self._loaded_early = AgreedWeights(model), has_loaded
+            self._agreed, self._loaded_early = AgreedWeights(model, frozen), has_loaded
 
         when_agreed(node, agreed)
-        self._epochs, loop_of(node).agreement.saved = EpochModels(loop_of(node), model), self._digest
+        self._epochs, loop_of(node).agreement.saved = EpochModels(loop_of(node), model, frozen), self._digest
         self._node, self._model, self._pid = node, model, os.getpid()
         parameters = [one for one in model.parameters() if not is_lazy(one)]
         self._shapes = weight_shapes(model)
-        self._elements = sum(one.numel() for one in parameters if one.requires_grad)
+        self._elements = sum(one.numel() for one in parameters if one.requires_grad and id(one) not in frozen)
 
     def saved(self, content: object, target: object) -> None:
         """Note that torch or safetensors has written `content` to a path, an open file or a buffer."""
@@ -115,14 +117,18 @@ class SavedModels:
 
     def renamed(self, source: object, target: object) -> None:
         """Note the new name of a file or a folder."""
-        if self.is_closed and not is_called_by_node():
-            self._forget(_path_of(target))
         for save in (*self._models, *self._others):
             if (old := _path_of(source)) and (save.path == old or save.path.startswith(old + os.sep)):
                 save.path = _path_of(target) + save.path.removeprefix(old)
         for saves in (self._models, self._others):  # the new name may be that of an earlier save
             for save in list(saves):
                 _add(saves, save)
+
+    def training_ended(self) -> None:
+        """Report on the files of a training from which the script goes on, and forget them."""
+        self._model = None  # the script may have prepared it for its next training
+        self.report()
+        self._reset()
 
     def report(self, *, succeeded: bool = True) -> None:
         """Report a last model of the script that is not the run's. Call this when the script has ended."""
@@ -217,7 +223,7 @@ class SavedModels:
             return "the script has loaded other weights after its last step, which went into the final averaging"
         if last is not None and last.differs and (even_if_agreed or not last.key):
             return f"the script's last saved model, {last.path}, has other weights than the nodes have agreed on"
-        if self._agreed is None or self.is_closed or not self._agreed.differ_from(self._model):
+        if self._agreed is None or self._model is None or not self._agreed.differ_from(self._model):
             return ""
         epochs = None if even_if_agreed else self._epochs
         is_agreed = epochs is not None and (epochs.has_forgotten or epochs.key_of(self._model))
@@ -227,20 +233,11 @@ class SavedModels:
         """Return the record of a save at this moment; None unless the script itself saves, after it has joined."""
         if self._node is None or os.getpid() != self._pid or is_called_by_node():
             return None
-        if self.is_closed:
-            self._forget(_path_of(target))
-            return None
         from adpsgd_node.trainer.node import final_result
 
         if (path := _path_of(target)) and WATCHED.files is not None and path in WATCHED.files.protected:
             return None  # the earlier file will be put back
         return _Save(path, None if final_result(self._node) else self._node.step)
-
-    def _forget(self, path: str) -> None:
-        """Forget the save of a file that the script overwrites with another model."""
-        for saves in (self._models, self._others):
-            for save in [save for save in saves if save.path == path]:
-                saves.remove(save)
 
     def _may_be_model(self, path: str) -> bool:
         """Return whether a file is a pickle or an archive with room for the trained parameters, at 16 bits each."""

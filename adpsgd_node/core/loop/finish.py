@@ -13,6 +13,6 @@ class FinishReason(enum.Enum):
     LAST_STEP = "the script's count of steps is at its end, or at that of the run"
     LOOP_LEFT = "the script has left its training loop"
     RUN_ENDED = "the run has ended while the script skips epochs"
-    NEW_OPTIMIZER = "a new optimizer is about to train the run's model"
+    NEXT_TRAINING = "the script goes on to its next training"
     TRAINER_ENDED = "the Trainer has ended its training"
     SCRIPT_ENDED = "the script has ended"

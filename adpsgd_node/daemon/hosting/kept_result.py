@@ -19,7 +19,6 @@ from functools import partial
 import numpy as np
 
 from adpsgd_node.checkpoint.best_file import read_best
-from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
@@ -144,7 +143,7 @@ class KeptResult:
         self._peer_digests = {member.compared for member in node.session.membership.swim.members()}
         if not (agreed.apart or node.leaving):
             writer = node.checkpointing.final_model_writer
-            await writer.write_ahead(node.config.folder / MODEL_FILE, agreed)
+            await writer.write_ahead(node.model_path, agreed)
             node.tasks.start("write the model", writer.write())
             node.enter(Phase.FINISHED)
 
@@ -163,10 +162,12 @@ class KeptResult:
         node = self._node
         if not node.training.has_model:
             await self._load(model_buffer)
+        if node.session.finish.agreed is None and node.run_store.is_finished:
+            await self._recall_agreement()
         if node.training.result is None:
             self._set_apart(await _copy_of(model_buffer))
         if node.run_store.is_finished:
-            self._written = str(written_path(node.config.folder / MODEL_FILE) or "")
+            self._written = str(written_path(node.model_path) or "")
             node.enter(Phase.FINISHED)
         model_buffer.header.result_is_fixed = 1
         node.training.command(Command.STOP)
@@ -182,13 +183,18 @@ class KeptResult:
         if checkpoint is None or not is_newest or not await restorer.load(checkpoint, model_buffer):
             raise CheckpointError(
                 "the run is finished, but its last checkpoint cannot be loaded, so the script cannot run again with "
-                f"the run's model. That model is in {written_path(node.config.folder / MODEL_FILE)}"
+                f"the run's model. That model is in {written_path(node.model_path)}"
             )
         restore_counters(Origin(checkpoint=checkpoint), node.run_progress(), None)
         node.run_progress().hear(restorer.counters(checkpoint).progress)
         node.run_store.subtract_lost()
-        progress, best = node.run_progress(), await in_thread(self._chosen_model)
+        await self._recall_agreement()
         node.training.has_model = True
+
+    async def _recall_agreement(self) -> None:
+        """Describe the result of a run that an earlier start has finished. Raises `CheckpointError`."""
+        node = self._node
+        progress, best = node.run_progress(), await in_thread(self._chosen_model)
         node.session.finish.agreed = Agreed(
             consensus_distance=0.0,
             steps_total=progress.totals().steps,
@@ -207,7 +213,7 @@ class KeptResult:
         stored = read_best(path, node.run_id)
         if stored is not None and stored.key in choice.keys:
             return str(path.absolute())
-        final = node.config.folder / MODEL_FILE  # a copy of the best model, which the checkpoint's is not
+        final = node.model_path  # a copy of the best model, which the checkpoint's is not
         if not final.exists():
             raise CheckpointError(
                 f"the run is finished, but {path} is missing or has another model, so the script cannot run again with "

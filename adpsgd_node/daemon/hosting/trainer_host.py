@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 from adpsgd_node.checkpoint.frozen_file import FrozenTensors
-from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.algorithms.ad_psgd import Activity
+from adpsgd_node.core.assignment.data_sums import NO_SUMS
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
@@ -81,7 +81,7 @@ class TrainerHost:
     def __init__(self, node: DaemonNode) -> None:
         self._node = node
         self.kept_result = KeptResult(node)
-        self.experiment = Experiment(node.config)
+        self.experiment = Experiment(node.config, node.first_checkpoints or node.checkpointing.folder)
         self._data_check = DataCheck(node)
         self._attached: Attach | None = None
         """The first message of the present trainer."""
@@ -183,6 +183,8 @@ class TrainerHost:
             target_epochs=int(min(node.config.target.epochs or 0, MAX_TOTAL)),
             agrees_on_epochs=self._agrees_on_epochs(attach),
             compute_calls=node.config.trainer.compute_calls,
+            training=node.number,
+            model_folder=str(node.model_path.parent.absolute()),
         )
 
     def _agrees_on_epochs(self, attach: Attach) -> bool:
@@ -234,7 +236,7 @@ class TrainerHost:
         of_script.competes = node.config.algorithm is not AlgorithmName.ALLREDUCE
         of_script.siblings = lambda: find_siblings(node.config.folder, node.run_id, node.run.state)
         await in_thread(partial(of_script.read, ready))
-        self._data_check.script_joins(ready.data_sums)
+        self._data_check.script_joins(NO_SUMS if self._attached is None else self._attached.data_sums)
         if node.phase is Phase.JOINING:
             await node.watch.until(lambda: node.phase is not Phase.JOINING or node.fatal_error is not None)
             await in_thread(of_script.read)  # the peers have told a new node which folders belong to the run
@@ -629,7 +631,7 @@ class TrainerHost:
 
     async def _wait_until_saved(self, agreed: Agreed, model_buffer: ModelBuffer) -> None:
         """Wait until the script has written the final model; after too long, take the model over and end this node."""
-        node, path = self._node, self._node.config.folder / MODEL_FILE
+        node, path = self._node, self._node.model_path
         limit_s = SAVE_S + ELEMENT_BYTES * model_buffer.layout.elements / SAVE_BYTES_PER_S
         if not await node.watch.until(lambda: not node.training.awaiting_agreement, limit_s):
             why = f"the script did not finish writing the file within {limit_s:.0f} s"

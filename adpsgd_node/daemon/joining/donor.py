@@ -27,6 +27,7 @@ from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
 from adpsgd_node.core.budget import ByteBudget
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.joining.mismatch import protocols_differ
+from adpsgd_node.core.joining.setup import NO_SETUP, Setup
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.run.best import Best, Handover
@@ -100,6 +101,7 @@ class OfferedModel:
     not see those peers go away (`core.age`)."""
     data_sums: DataSums = NO_SUMS
     """Describes the run's training data, with which a joining node compares its own."""
+    setup: Setup = NO_SETUP
     held: bool = False
     """Whether the model must not reach other nodes for now, as while a joining node's loss is being checked."""
 
@@ -203,6 +205,7 @@ class Donor:
             samples=compared.samples if compared and unlike and request.wants_samples else (),
             handover=handover,
             data_sums=offered.data_sums if offered.has_model and refusal is None else NO_SUMS,
+            setup=offered.setup,
         )
         return encode_offer_response(response)
 

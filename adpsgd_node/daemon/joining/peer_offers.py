@@ -16,6 +16,7 @@ from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.adoption import Offer, RunProgress
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.joining.run_data import RunData
+from adpsgd_node.core.joining.setup import Setup
 from adpsgd_node.core.membership.member import Member
 from adpsgd_node.core.membership.packet import RefusalReason
 from adpsgd_node.core.relay import call_address
@@ -65,6 +66,8 @@ class PeerOffers:
     """Returns whether this node copies frozen and constant tensors that differ, instead of failing with an error."""
     data: RunData = field(default_factory=RunData)
     """Compares this node's training data with the run's."""
+    check_setup: Callable[[Setup], None] = lambda _: None
+    """Raises `SchemaMismatchError` if this node cannot share a later training with a peer that has these settings."""
 
     async def ask(self, members: Sequence[Member], layout: Layout) -> tuple[list[Offer], list[NodeId]]:
         """Ask the members for offers; return the offers, and the members that were asked and gave no usable answer.
@@ -136,6 +139,7 @@ class PeerOffers:
             # is asked again: it will hear of the reset by gossip, and discard both.
             return None if response.has_model else Offer(response.source, response.phase, has_model=False)
         if response.has_model:
+            self.check_setup(response.setup)
             self.data.meet(response.source.name, response.data_sums)
         checkpoint = (
             RunProgress(response.checkpoint_samples, response.checkpoint_steps) if response.has_checkpoint else None

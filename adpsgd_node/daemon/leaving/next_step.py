@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
+from adpsgd_node.checkpoint.run_folder import RunFolder, last_training, read_folder
 from adpsgd_node.checkpoint.stored_model import is_index
 from adpsgd_node.checkpoint.stored_progress import progress_of
 
 
 def files_of_run(output: Path, run: str, checkpoints: Path | None = None) -> RunFolder | None:
-    """Return what an output folder holds of a run; None if it holds nothing of it, or cannot be read."""
+    """Return what an output folder holds of a run's last training; None if it holds nothing, or cannot be read."""
     try:
         folder = read_folder(output, lambda _: None, checkpoints)  # a node that starts reports damaged files
+        return last_training(folder) if folder is not None and folder.record.run_id == run else None
     except OSError:
         return None
-    return folder if folder is not None and folder.record.run_id == run else None
 
 
 def describe_files(folder: RunFolder | None, node: str) -> str:

@@ -13,8 +13,8 @@ from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.leaving.drain import Drain, DrainContext, ScriptEnding
 from adpsgd_node.daemon.leaving.finished_run import linger, load_finished_model
 from adpsgd_node.daemon.leaving.next_step import files_of_run
-from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
 from adpsgd_node.daemon.lifecycle.script_runner import ScriptRunner
+from adpsgd_node.daemon.lifecycle.trainings import Trainings
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.runtime.stop import Stop
 from adpsgd_node.daemon.runtime.task import in_thread
@@ -33,17 +33,17 @@ class Conclusion:
     def __init__(
         self,
         config: NodeConfig,
-        node: DaemonNode,
+        trainings: Trainings,
         runner: ScriptRunner,
-        monitoring: Monitoring,
         stop: Stop,
         has_defect: Callable[[], bool],
     ) -> None:
         """has_defect: returns whether a bug in this program has shown, which ends all waiting."""
         self._config = config
-        self._node = node
+        self._trainings = trainings
+        self.training = trainings.first
+        """The training with which the node ends; `run` chooses it."""
         self._runner = runner
-        self._monitoring = monitoring
         self._stop = stop
         self._has_defect = has_defect
         self._log = EventLog("app", max_length=MAX_END_LENGTH)
@@ -51,6 +51,10 @@ class Conclusion:
         """Set when this node begins to leave the run."""
         self.why = ""
         """Why this node ends without the run's model, although its script has ended well; otherwise empty."""
+
+    @property
+    def _node(self) -> DaemonNode:
+        return self.training.node
 
     def wrote_model(self) -> bool:
         """Return whether this start of the node has ended with the run's model, at the target or before it."""
@@ -61,6 +65,14 @@ class Conclusion:
 
     async def run(self) -> int:
         """Complete the run after its end, or leave it. Returns the exit code. Raises what ended this node."""
+        trainings = self._trainings
+        self.training = trainings.concluding if self._stop.asked else trainings.present
+        try:
+            return await self._conclude()
+        finally:
+            await trainings.show_last_model()
+
+    async def _conclude(self) -> int:
         node, ended = self._node, self._runner.exit
         if self._stop.asked:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
@@ -70,13 +82,11 @@ class Conclusion:
         if node.script_end_error is not None:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: self._stop.asked)
             raise node.script_end_error
-        if node.fatal_error is not None:
+        if (error := self._trainings.fatal_error) is not None:
             await node.checkpointing.final_model_writer.wait_until_written(lambda: True)
-            raise node.fatal_error
+            raise error
         if self._runner.already_finished is not None:
             return await self._keep_finished(self._runner.already_finished)
-        if ended is not None and self._runner.stays_outside:
-            return await self._end_outside(ended)
         if ended is not None and not ended.attached:
             folder = await in_thread(partial(files_of_run, self._config.folder, self._config.run))
             if not (ended.succeeded and (node.run_store.is_finished or self._has_final_model(folder))):
@@ -96,11 +106,9 @@ class Conclusion:
             is_in_place = await node.checkpointing.final_model_writer.wait_until_written(
                 lambda: self._stop.asked or self._has_defect()
             )
-            session, limit_s = node.session, self._config.target.finish_timeout_s
-            await linger(
-                node.watch, session.membership, session.finish, session.donor, limit_s, lambda: self._stop.asked
-            )
-            session.best_models.compare()
+            await self._trainings.show_last_model()
+            await self._linger()
+            node.session.best_models.compare()
         elif trained and self._config.trainer.auto:
             self._log.warning(
                 "the script ended before the nodes had agreed on their model, so this node has written only a "
@@ -113,7 +121,7 @@ class Conclusion:
                 "training continues from the checkpoint"
             )
         if ended is not None and not ended.succeeded:
-            await node.checkpointing.keep_stopped()
+            await self._trainings.concluding.node.checkpointing.keep_stopped()
             return ended.exit_code
         if self._config.target.stay:
             await self._stay()
@@ -126,6 +134,16 @@ class Conclusion:
             return TrainerError.exit_code
         return 0 if is_in_place else self._stop.exit_code or self._end_without_model()
 
+    async def _linger(self) -> None:
+        """Stay for the nodes that are still in the first training, or have not finished the last one."""
+        limit_s = self._config.target.finish_timeout_s
+        for training in dict.fromkeys((self._trainings.first, self.training)):
+            node, session = training.node, training.node.session
+            if node.phase is Phase.FINISHED:
+                await linger(
+                    node.watch, session.membership, session.finish, session.donor, limit_s, lambda: self._stop.asked
+                )
+
     def _end_without_model(self) -> int:
         """Return the exit code of a node whose script has ended well, but whose output folder lacks the final model."""
         node, store = self._node, self._node.run_store
@@ -136,17 +154,6 @@ class Conclusion:
         # A scheduler must not start this node again: the script would end in the same way each time.
         self.why = "the script has ended without finishing the run, so there is no final model"
         return TrainerError.exit_code
-
-    async def _end_outside(self, ended: Exited) -> int:
-        """Return the exit code of a script that has trained its later models without the run."""
-        if not ended.succeeded:
-            return ended.exit_code
-        self._log.notice("the script has ended. It has trained outside the run, whose model is unchanged")
-        if self._config.target.stay:
-            if self._node.run_store.is_finished:
-                await load_finished_model(self._node, self._node.session.engine)
-            await self._stay()
-        return 0
 
     def _has_final_model(self, folder: RunFolder | None) -> bool:
         """Return whether an earlier start has written the final model, even if it was stopped before recording that."""
@@ -221,8 +228,8 @@ class Conclusion:
                 "the run is finished; this node still serves the final model and its status page, until you stop this "
                 "node (--stay)"
             )
-        if self._monitoring.curves is not None:
-            self._monitoring.curves.conclude()
+        if self.training.monitoring.curves is not None:
+            self.training.monitoring.curves.conclude()
         await node.watch.until(lambda: self._stop.asked or node.fatal_error is not None or self._has_defect())
         if node.fatal_error is not None:
             raise node.fatal_error

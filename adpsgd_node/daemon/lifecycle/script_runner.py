@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shlex
 import signal
 import socket
@@ -15,10 +14,10 @@ from functools import partial
 from adpsgd_node.config import AUTO_VARIABLE, REPEATED_VARIABLE, SCRIPT_FOLDER_VARIABLE, child_environment, join_text
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
-from adpsgd_node.daemon.hosting.trainer_host import TrainerHost
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
+from adpsgd_node.daemon.lifecycle.hosted_training import HostedTraining
 from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
-from adpsgd_node.daemon.node import DaemonNode
+from adpsgd_node.daemon.lifecycle.trainings import Trainings
 from adpsgd_node.daemon.run.next_commands import PREFIX_VARIABLE
 from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.script.identity import script_digest
@@ -35,7 +34,7 @@ from adpsgd_node.daemon.script.supervise import (
     SupervisorEvent,
 )
 from adpsgd_node.daemon.script.terminal import size_variables
-from adpsgd_node.daemon.script.trainer_link import TrainerLink
+from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, command_with
 from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
@@ -44,10 +43,11 @@ from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.resume.files.aside_file import ASIDE_FOLDER
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
+from adpsgd_node.resume.training_folders import script_folders
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.script_warning import Purpose, ScriptWarning
-from adpsgd_node.wire.trainer import Attach, Attached, Failed, pack
+from adpsgd_node.wire.trainer import Attach, Attached
 
 LINK_END_S = 2.0
 """How long to wait after the script's end until its control socket has been read to the end."""
@@ -59,21 +59,20 @@ class ScriptRunner:
     def __init__(
         self,
         config: NodeConfig,
-        node: DaemonNode,
-        monitoring: Monitoring,
+        trainings: Trainings,
         metrics: Metrics,
         tasks: Tasks,
         must_end: Callable[[], bool],
     ) -> None:
         """must_end: returns whether the node has to end, so that the end of the script is no failure."""
         self._config = config
-        self._node = node
-        self._monitoring = monitoring
+        self._trainings = trainings
+        self._node = trainings.first.node
+        """The node of the first training, whose record says whether the script has to run."""
         self._metrics = metrics
         self._tasks = tasks
         self._must_end = must_end
         self._log = EventLog("app", max_length=MAX_END_LENGTH)
-        self._trainer_host = TrainerHost(node)
         self.supervisor: Supervisor | None = None
         """None: this daemon has not started a script."""
         self._environment: dict[str, str] = {}
@@ -84,6 +83,8 @@ class ScriptRunner:
         """How the last attempt to run the script ended; None: it still runs, or this daemon did not start it."""
         self._steps_before = 0
         """Steps in the model buffer's header when the running script attached."""
+        self._samples: dict[int, int] = {}
+        """The run's samples in each training, by its number."""
         self.is_over = False
         """Whether the script has ended, and is not started again."""
         self.already_finished: RunFinishedError | None = None
@@ -94,11 +95,10 @@ class ScriptRunner:
     def serve_starter(self, starter: socket.socket) -> None:
         """Serve the trainer that has started this daemon."""
         self._tasks.start("trainer link", self._serve_trainer(starter))
-        self._watch_for_late_script()
 
-    def _watch_for_late_script(self) -> None:
-        detector = self._monitoring.hang_detector
-        self._tasks.start("late script", self._trainer_host.kept_result.watch(lambda: detector.stalled))
+    @property
+    def _monitoring(self) -> Monitoring:
+        return self._trainings.present.monitoring
 
     def supervise(self, command: tuple[str, ...], output: NamedSink, *, for_people: bool) -> None:
         """Start the script under a supervisor.
@@ -131,7 +131,6 @@ class ScriptRunner:
         is_other_command = store.is_finished and store.finished_error(self._node.script).exit_code != 0
         store.awaits_reset = is_other_command and bool(join_text())
         self._tasks.start("supervise", self._run_script(self.supervisor))
-        self._watch_for_late_script()
 
     async def _run_script(self, supervisor: Supervisor) -> None:
         """Run the script to its final end, unless this node's work is done already."""
@@ -143,7 +142,7 @@ class ScriptRunner:
             return
         self._node.run_store.awaits_reset = False
         try:
-            self.exit = await supervisor.run(lambda: self._node.run_store.samples)
+            self.exit = await supervisor.run(self._trained_samples)
         except AdpsgdError as error:
             self._node.fail(error)
         await self._put_files_back()
@@ -151,6 +150,11 @@ class ScriptRunner:
             await asyncio.wait({self._link_task}, timeout=LINK_END_S)
         self.is_over = True
         self._node.watch.notify()
+
+    def _trained_samples(self) -> int:
+        """Return a count of samples that grows while the script advances any of its trainings."""
+        self._samples |= {one.number: one.node.run_store.samples for one in self._trainings.all_open}
+        return sum(self._samples.values())
 
     async def _follows_new_run(self) -> bool:
         """Wait for the first machine's `--fresh` if this one has a token and another command; return whether it came.
@@ -169,21 +173,25 @@ class ScriptRunner:
         return not store.is_finished
 
     async def _put_files_back(self) -> None:
-        if (folder := self._node.checkpointing.folder / SCRIPT_FOLDER).joinpath(ASIDE_FOLDER).exists():
-            for problem in await in_thread(lambda: put_all_back(folder)):  # the script was killed while it skipped
-                self._log.warning(problem)
+        for folder in script_folders(self._node.checkpointing.folder / SCRIPT_FOLDER):
+            if (folder / ASIDE_FOLDER).exists():  # the script was killed while it skipped
+                for problem in await in_thread(partial(put_all_back, folder)):
+                    self._log.warning(problem)
 
     async def _has_work(self) -> bool:
         """Return whether the run has more to train, or the same command has not ended well after the training."""
-        node, store, experiment = self._node, self._node.run_store, self._trainer_host.experiment
+        node, store, experiment = self._node, self._node.run_store, self._trainings.first.host.experiment
         store.supervises, command = True, node.training.script_command
-        if store.script_is_due:
+        has_later = await in_thread(self._trainings.recorded.has_later)
+        if store.script_is_due and has_later:  # a later training may be unfinished, which goes on after an edit, too
+            store.repeats_script = True
+        elif store.script_is_due:
             changes = await in_thread(partial(experiment.changes, command))
             is_same = store.record.script in ("", node.script)
             store.repeats_script = is_same if changes is None else not changes.without_resuming().command
         if node.run.state.begun_ms or store.is_finished:
             self._environment[REPEATED_VARIABLE] = "1"
-        if store.is_finished and store.record.stopped_early and not store.repeats_script:
+        if store.is_finished and store.record.stopped_early and not (store.repeats_script or has_later):
             changes = await in_thread(partial(experiment.changes, command))
             if changes and changes.without_resuming():  # the script may have got more patience
                 store.undo_early_stop()
@@ -197,44 +205,32 @@ class ScriptRunner:
             node.enter(Phase.IDLE)
         return True
 
-    @property
-    def stays_outside(self) -> bool:
-        """Whether the script has said that it trains without the run."""
-        return self._monitoring.report.evidence_collector.stays_outside
-
     def _on_message(self, message: ScriptWarning) -> None:
         """Keep what the script says of its state."""
         collector = self._monitoring.report.evidence_collector
         if message.purpose is Purpose.SUMMARY:
             collector.summary = tuple(message.message.splitlines())
-        elif message.purpose is Purpose.STAYS_OUTSIDE:
-            collector.stays_outside = True
-            if self._node.phase is Phase.JOINING:  # the script needs no other node
-                self._node.enter(Phase.IDLE)
 
     def _on_script(self, event: SupervisorEvent) -> None:
         """Log and record a start or end of the script, and serve the control socket of a new one."""
-        if isinstance(event, Exited) and self._node.script_end_error is not None and self.supervisor is not None:
+        node = self._trainings.present.node
+        if isinstance(event, Exited) and node.script_end_error is not None and self.supervisor is not None:
             self.supervisor.disable_restarts()  # a restarted script would end in the same way
         if isinstance(event, Exited):  # also for a script that has never attached
             self._metrics.trainer_exited()
             if event.succeeded and not self._must_end():  # a script that is told to stop may exit with 0, too
-                self._node.script_ended_well()
+                for training in self._trainings.all_open:
+                    training.node.script_ended_well()
             elif self._node.phase is Phase.FINISHED and not self._node.run_store.ended_early:
                 self._environment[REPEATED_VARIABLE] = "1"
         self._monitoring.report.evidence_collector.script_changed(event, asyncio.get_running_loop().time())
         match event:
             case Started(pid, link, attempt):
                 self._log.info("script started", pid=pid, attempt=attempt)
+                self._trainings.script_started()
                 self._monitoring.report.restarts = attempt - 1
                 self._metrics.trainer_started(restarted=attempt > 1)
                 self._link_task = self._tasks.start(f"trainer link {attempt}", self._serve_trainer(link))
-            case Connected(link) if self._node.link is not None and self._node.link.pid:
-                second = ConfigError(
-                    "another process of this script has joined already: let only one of its processes train"
-                )
-                with link, contextlib.suppress(OSError):  # it has ended
-                    link.send(pack(Failed(type(second).__name__, str(second))))
             case Connected(link):
                 self._link_task = self._tasks.start("trainer link by path", self._serve_trainer(link))
             case Exited() if event.succeeded or self._must_end():
@@ -242,11 +238,11 @@ class ScriptRunner:
             case Exited():
                 pass  # the next event, a restart or giving up, is logged
             case GaveUp(last, restarts, why) if why:
-                self._node.failed = not self._must_end()
+                self._node.failed = node.failed = not self._must_end()
                 self.why_given_up = f"the script {last} and was not started again: {why}"
                 self._log.error(f"script {last}; it is not started again: {why}", restarts=restarts)
             case GaveUp(last, restarts):
-                self._node.failed = not self._must_end()
+                self._node.failed = node.failed = not self._must_end()
                 no_more = (
                     f"--max-restarts {self._config.max_restarts} allows no more restarts"
                     if self._config.max_restarts == self._config.trainer.max_restarts
@@ -260,32 +256,54 @@ class ScriptRunner:
                 )
 
     async def _serve_trainer(self, link_socket: socket.socket) -> None:
-        """Serve the control socket of one trainer until the trainer ends."""
-        node = self._node
-        host = self._trainer_host.link_host()
-        host = replace(host, attach=partial(self._attach, host.attach), stepped=partial(self._stepped, host.stepped))
-        link = TrainerLink(link_socket, host, self._on_attach)
-        node.link = link
+        """Serve the control socket of one trainer until the trainer ends, or has finished its training."""
+        link = TrainerLink(link_socket, self._link_host(self._trainings.present), self._on_attach)
         try:
             await link.serve()
         finally:
             if self.supervisor is None:
                 self.is_over = True
-            node.watch.notify()
+            self._node.watch.notify()
+
+    def _link_host(self, training: HostedTraining) -> LinkHost:
+        host = training.host.link_host()
+        return replace(
+            host,
+            attach=partial(self._attach, training, host.attach),
+            stepped=partial(self._stepped, training, host.stepped),
+            choose=self._choose,
+        )
+
+    async def _choose(self, link: TrainerLink, frame: Attach) -> LinkHost:
+        """Return the callbacks of the training with which a script attaches. Raises `AdpsgdError`."""
+        earlier = self._trainings.present.node
+        # The last message of the script's previous training may still be unread.
+        if not await earlier.watch.until(lambda: earlier.link in (None, link), LINK_END_S):
+            assert earlier.link is not None, "it is still there"
+            if earlier.link.pid != frame.pid and earlier.link.has_trainer:
+                raise ConfigError(
+                    "another process of this script has joined already: let only one of its processes train"
+                )
+            await earlier.watch.until(lambda: earlier.link is None or not earlier.link.has_trainer)
+        if earlier.link is link:
+            earlier.link = None
+        training = await self._trainings.begin(frame)
+        training.node.link = link
+        return self._link_host(training)
 
     def _attach(
-        self, attach: Callable[[Attach], tuple[ModelBuffer, Attached]], frame: Attach
+        self, training: HostedTraining, attach: Callable[[Attach], tuple[ModelBuffer, Attached]], frame: Attach
     ) -> tuple[ModelBuffer, Attached]:
         """Attach a trainer by `attach`, the callback of `TrainerHost`, and note from which step it goes on."""
         model_buffer, attached = attach(frame)
         model_buffer.header.drain_timeout_s = self._config.drain_timeout_s
-        self._monitoring.hang_detector.begin(model_buffer.header.step)
+        training.monitoring.hang_detector.begin(model_buffer.header.step)
         self._steps_before = model_buffer.header.step
         return model_buffer, attached
 
-    def _stepped(self, stepped: Callable[[], None]) -> None:
+    def _stepped(self, training: HostedTraining, stepped: Callable[[], None]) -> None:
         """Inform the supervisor that the script makes steps, then call `stepped`, the callback of `TrainerHost`."""
-        model_buffer = self._node.training.model_buffer
+        model_buffer = training.node.training.model_buffer
         if self.supervisor is not None and model_buffer is not None and model_buffer.header.step > self._steps_before:
             self.supervisor.mark_stepped()
         stepped()
@@ -297,7 +315,8 @@ class ScriptRunner:
 
     def offer_signal(self, number: signal.Signals) -> bool:
         """Pass SIGUSR1 or SIGUSR2 on to the script if the script handles it; return whether it does."""
-        trainer_pid = self._node.link.pid if self._node.link is not None else 0
+        link = self._trainings.present.node.link
+        trainer_pid = link.pid if link is not None else 0
         if self.supervisor is not None:
             return self.supervisor.offer_signal(number, trainer_pid)
         # The script has started this daemon, so the signal was sent to all its processes, and it has got its own.

@@ -179,11 +179,14 @@ class MembershipIo:
         reachability: Reachability | None = None,
         *,
         returning: Returning | None = None,
+        logs_members: bool = True,
     ) -> None:
         """`resolver` looks up the seeds that are names; None if there are none.
 
         `reachability` tests this node's address before it joins; None: the address is settled.
+        `logs_members` is False in a later training of the script, as the first one logs who comes and goes.
         """
+        self._logs_members = logs_members
         self._reachability = reachability
         self._returning = returning
         self._asking_earlier = self._closed = False
@@ -338,7 +341,8 @@ class MembershipIo:
                 self._member_changed(member, before)
             case Joined(seed):
                 self.shut_out = ""
-                self._log_joined(seed)
+                if self._logs_members:
+                    self._log_joined(seed)
                 self._callbacks.joined()
                 for ask in self.swim.ask_other_seeds():
                     self._execute(ask)
@@ -435,7 +439,7 @@ class MembershipIo:
         """Log a member's new state, and pass the change on. `before`: its earlier state; None: it was not known."""
         if member.live and not member.outbound_only:
             self._transport.expect(member.address, member.name)
-        if before is None or before.id != member.id or before.state is not member.state:
+        if self._logs_members and (before is None or before.id != member.id or before.state is not member.state):
             self._member_log.note(member, len(self.swim.members()))
         self._callbacks.changed(member, before)
 

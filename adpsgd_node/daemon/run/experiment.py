@@ -25,6 +25,7 @@ from adpsgd_node.daemon.script.identity import project_script, script_arguments,
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER, written_files
+from adpsgd_node.resume.training_folders import script_folders
 from adpsgd_node.system.source_files import source_digests
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
@@ -62,8 +63,10 @@ class Changes:
 class Experiment:
     """The experiment in one node's output folder. All methods access the disk."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, checkpoints: Path | None = None) -> None:
+        """checkpoints: the checkpoint folder of the script's first training; by default that of `config`."""
         self._config = config
+        self._checkpoints = checkpoints or config.checkpoint.checkpoints or config.folder / CHECKPOINTS
         self._key = config.run.encode()  # not the run's secret key, which may be replaced between two starts
         self._log = EventLog("run")
 
@@ -134,9 +137,9 @@ class Experiment:
         with contextlib.suppress(CheckpointError):  # `RunStore` reports it
             if (record := read_run(config.folder)) is not None:
                 state = record.state
-        own = (config.checkpoint.checkpoints or config.folder / CHECKPOINTS) / SCRIPT_FOLDER
+        own = script_folders(self._checkpoints / SCRIPT_FOLDER)
         others = [sibling.script_folder for sibling in find_siblings(config.folder, RunId(config.run), state)]
-        return {path for folder in (own, *others) for path in written_files(folder)}
+        return {path for folder in (*own, *others) for path in written_files(folder)}
 
     def _added_or_removed(self, before: ExperimentRecord, record: ExperimentRecord, written: set[str]) -> list[str]:
         """Return the project's configuration files that only one of two starts has read, as the other lacked them.

@@ -29,6 +29,7 @@ from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.checkpoint.stored_model import files_of, is_index, read_metadata, written_path
 from adpsgd_node.checkpoint.stored_progress import totals_of
+from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.gain.rule import Gain
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals
@@ -173,15 +174,19 @@ class RunStore:
 
     async def _check_models(self) -> None:
         """Set damaged model files aside, and warn if a file of the final model is missing or is of another model."""
-        for path in await in_thread(lambda: set_damaged_aside(self._context.output, self._record.pretrained_files)):
+        output, folder = self._context.output, model_path(self._context.output).parent
+        damaged = await in_thread(lambda: set_damaged_aside(folder, self._record.pretrained_files))
+        if folder != output:
+            damaged += await in_thread(lambda: set_damaged_aside(output, ()))
+        for path in damaged:
             self._log.warning(
                 f"{path} is damaged, so this node has renamed it to {path.name}{DAMAGED_SUFFIX}, and goes on as if the "
                 "file were missing"
             )
-        if lost := [name for name in self._record.pretrained_files if not (self._context.output / name).exists()]:
+        if lost := [name for name in self._record.pretrained_files if not (folder / name).exists()]:
             self._log.warning(f"the final model's folder lacks {join_names(lost)}, which the script has to write again")
             self._record = replace(self._record, script_is_due=True)
-        model = written_path(self._context.output / MODEL_FILE)
+        model = written_path(model_path(self._context.output))
         if model is not None and is_index(model):
             try:
                 files_of(model)
@@ -236,7 +241,7 @@ class RunStore:
         A stored run may have ended without a last checkpoint. `known` says whether a record of the run was found. If
         none was, the run is also marked as finished.
         """
-        model = read_finished(self._context.output / MODEL_FILE)
+        model = read_finished(model_path(self._context.output))
         if model is None or model.run_id != self._context.run_id:
             return
         newest = self._context.checkpointing.restorer.newest(None)
@@ -426,7 +431,7 @@ class RunStore:
         if finish is None or own_revision is None or own_revision < finish.revision or self.outdated:
             return False
         # A node whose model file is missing does not count as finished, so it writes the file again.
-        written = _holds(self._context.output / MODEL_FILE, self._record.model_samples)
+        written = _holds(model_path(self._context.output), self._record.model_samples)
         return written and not self._run.has_more_to_train
 
     @property
@@ -571,6 +576,14 @@ class RunStore:
     def end_here(self) -> None:
         """Lower the run's target to the samples that are already trained, which ends the run on all nodes."""
         self._run.note(self._run.state.with_target(max(1, self.toward_target)))
+
+    def close_here(self) -> None:
+        """Count the run as complete, although its scripts have ended before its target. `finish` records that."""
+        if not self.target_reached:
+            self.end_here()
+        self.reach()
+        self.ended_early = False
+        self._record = replace(self._record, open_revision=None)
 
     def undo_early_stop(self) -> None:
         """Open a run again that early stopping has finished. The options or the script then give it a target."""
@@ -818,7 +831,7 @@ class RunStore:
                     cause=error.strerror,
                 )
         finish = Finish(revision, totals.samples, totals.steps, self._context.identity().name, digest, totals.extra)
-        pretrained = await in_thread(lambda: sound_pretrained_files(self._context.output))
+        pretrained = await in_thread(lambda: sound_pretrained_files(model_path(self._context.output).parent))
         self._record = replace(
             self._record, script=script, finished_revision=revision, model_samples=samples, pretrained_files=pretrained
         )

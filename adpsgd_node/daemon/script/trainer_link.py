@@ -90,6 +90,8 @@ class LinkHost:
     """Called when an evaluation was the script's best so far; the trainer has saved that model."""
     epochs_had: Callable[[EpochsHad], None] = lambda _: None
     """Called when the script has had further epochs."""
+    choose: Callable[[TrainerLink, Attach], Awaitable[LinkHost]] | None = None
+    """Returns the callbacks of the training with which the script attaches; None: there is only this one."""
 
 
 class TrainerLink:
@@ -154,6 +156,11 @@ class TrainerLink:
         if self._wake_fd >= 0:
             os.close(self._wake_fd)
         self._step_fd = self._wake_fd = -1
+
+    @property
+    def has_trainer(self) -> bool:
+        """Whether a trainer has attached here, whose process still runs."""
+        return bool(self.pid) and not (self._closed or self._trainer_exited.is_set())
 
     def wake(self) -> None:
         """Wake a trainer that waits for other nodes, so that it reads the model buffer's header again."""
@@ -236,6 +243,8 @@ class TrainerLink:
                 "script in the same container"
             ) from error
         loop.add_reader(self._process.fileno(), self._on_exit, self._process)
+        if self._host.choose is not None:
+            self._host = await self._host.choose(self, attach)
         model_buffer, attached = self._host.attach(attach)
         self.pid = attach.pid
         self._step_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.stored_model import written_path
 from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter
@@ -10,6 +13,7 @@ from adpsgd_node.daemon.leaving.next_step import how_to_load, next_step
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.run.run_store import SLACK_STEPS
 from adpsgd_node.daemon.samples import SampleSharing
+from adpsgd_node.resume.training_folders import FIRST
 from adpsgd_node.telemetry.log import EventLog
 
 MAX_END_LENGTH = 16_384
@@ -20,13 +24,20 @@ LATE_S = 3.0
 """Seconds for which nodes may train on before they have heard that the target is reached."""
 
 
-def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing, command: str) -> None:
+def log_last_line(
+    node: DaemonNode, progress: ProgressCounter, sharing: SampleSharing, command: str, shown: Path | None = None
+) -> None:
     """Log the last line of a node that has written its model; a warning if the run was not the one asked for.
 
     command: starts this node again; empty if it is not known.
+    shown: the node's output folder, which has a copy of the model if this was a later training of the script.
     """
-    path = written_path(node.config.folder / MODEL_FILE) or node.config.folder / MODEL_FILE
+    path = written_path(node.model_path) or node.model_path
     model = f"the model is in {path}"
+    if node.number != FIRST and shown is not None:
+        if (copy := read_finished(shown / MODEL_FILE)) is not None and _have_same_time(copy.path, path):
+            path = copy.path
+        model = f"the model of training {node.number} is in {path}, and the earlier ones are in {shown}/training-N"
     model_buffer = node.training.model_buffer
     # Where each node makes all steps, the run's progress is not what one machine would have trained.
     is_comparable = model_buffer is None or not model_buffer.header.makes_all_steps
@@ -43,12 +54,18 @@ def log_last_line(node: DaemonNode, progress: ProgressCounter, sharing: SampleSh
     elif node.run_store.ended_early:
         model += f". {_how_to_continue(node)}"
     is_finished = have_left_together(node) or not node.run_store.ended_early
-    model += f". {how_to_load(path)}. {next_step(command, finished=is_finished, failed=False)}"
+    model += f". {how_to_load(path)}"
+    if node.number == FIRST or not is_finished:  # the options that raise a target are for the first training
+        model += f". {next_step(command, finished=is_finished, failed=False)}"
     log = EventLog("app", max_length=MAX_END_LENGTH)
     if faults := _faults(node, progress, sharing):
         log.warning(f"training has ended, but {'; and '.join(faults)}; {model}")
     else:
         log.notice(f"training is finished; {model}")
+
+
+def _have_same_time(one: Path, other: Path) -> bool:
+    return other.exists() and one.stat().st_mtime_ns == other.stat().st_mtime_ns
 
 
 def have_left_together(node: DaemonNode) -> bool:

@@ -12,6 +12,7 @@ from adpsgd_node.core.membership.swim import Swim
 from adpsgd_node.core.run.progress import ProgressCounter
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.status.report import StatusReporter
+from adpsgd_node.resume.training_folders import FIRST
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.node_output import NodeOutput
 from adpsgd_node.text import duration, join_names
@@ -41,6 +42,8 @@ class LiveLine:
         self._output = output
         self._shown: tuple[Phase, int] | None = None
         """The phase and the step that the line shows."""
+        self._sent_before = 0
+        """The bytes that the script's earlier trainings have sent."""
         self._began: float | None = None
         """Loop time at which this node began to train."""
 
@@ -49,9 +52,12 @@ class LiveLine:
         phase, step = self._node.phase, self._node.training.progress()[0]
         if phase is Phase.TRAINING and self._began is None:
             self._began = now
+            self._sent_before = 0 if self._node.number == FIRST else self._node.upload_limit.sent_bytes
         if self._shown != (phase, step):
             stepped, self._shown = self._shown is not None and self._shown[1] != step, (phase, step)
             text = self._progress(now, swim) if phase is Phase.TRAINING else _WITHOUT_STEPS[phase]
+            if text and self._node.number != FIRST:
+                text = f"Training {self._node.number}: {text}"
             self._output.live(text, over_prompt=stepped)
 
     def conclude(self, now: float, progress: ProgressCounter) -> None:
@@ -62,7 +68,8 @@ class LiveLine:
             return
         loss = self._report.reading(now).loss
         facts = [f"Trained for {duration(now - self._began)}", *[f"last loss {loss:.4g}"] * math.isfinite(loss)]
-        self._output.tell(f"{'; '.join(facts)}; this machine sent {decimal(node.upload_limit.sent_bytes)}.")
+        sent = decimal(node.upload_limit.sent_bytes - self._sent_before)
+        self._output.tell(f"{'; '.join(facts)}; this machine sent {sent}.")
         if not node.failed and (speed_up := self._report.speed_up.summary()):
             self._output.tell(speed_up)
             EventLog("progress").info(f"{speed_up[0].lower()}{speed_up[1:-1]}")  # which a terminal does not show

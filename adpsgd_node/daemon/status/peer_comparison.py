@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from adpsgd_node.core.age import AWAY_S
 from adpsgd_node.core.joining.project_code import CodeDifference
+from adpsgd_node.core.joining.setup import values_of
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
@@ -118,12 +119,14 @@ class PeerComparison:
         """Return whether a peer's optimizer was created with another rate for the same batch, as `_compare` warns."""
         if not report.rates or report.batch != self._node.training.batch:
             return False
-        return len({_values(trains).get("lr") for trains in (report.trains, self._node.training.settings)} - {None}) > 1
+        return (
+            len({values_of(trains).get("lr") for trains in (report.trains, self._node.training.settings)} - {None}) > 1
+        )
 
     def _compare(self, reports: Mapping[Member, SelfReport], now: float) -> None:
         """Find out in what the peers differ from this node, and warn if a difference is new."""
-        exchange, own = self._node.session.code, _values(self.trains)
-        values = {trains: _values(trains) for trains in {report.trains for report in reports.values()}}
+        exchange, own = self._node.session.code, values_of(self.trains)
+        values = {trains: values_of(trains) for trains in {report.trains for report in reports.values()}}
         codes = {peer: values[report.trains].get(_CODE, "") for peer, report in reports.items()}
         exchange.ask(codes, now)
         if _CODE in own and set(codes.values()) - {"", own[_CODE]} - exchange.known.keys():
@@ -210,9 +213,3 @@ class PeerComparison:
             f"the nodes' models stay {statistics.consensus_distance:.0%} apart although they are averaged; probably "
             + ("as the nodes train differently" if self._differs else cause)
         )
-
-
-def _values(trains: str) -> dict[str, str]:
-    """Return the values of a report by name, without one that was cut."""
-    pairs = (part.partition("=") for part in trains.split("; ") if "=" in part and not part.endswith("…"))
-    return {name: value for name, _, value in pairs}

@@ -27,6 +27,7 @@ from adpsgd_node.ids import Address
 from adpsgd_node.kernels import kernels
 from adpsgd_node.model_buffer import TrainerState
 from adpsgd_node.net.credentials import Credentials
+from adpsgd_node.resume.training_folders import FIRST
 from adpsgd_node.settings.setting import choice
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.text import join_names
@@ -55,7 +56,6 @@ class EvidenceCollector:
         self._script_end = ""
         """How the last script ended; empty: none has."""
         self.summary: tuple[str, ...] = ()
-        self.stays_outside = False
         """What the present script has said of itself; see `Evidence`."""
 
     def script_changed(self, event: SupervisorEvent, now: float) -> None:
@@ -64,9 +64,13 @@ class EvidenceCollector:
             case Started(pid):
                 self._script_pid, self._script_began = pid, now
                 self.summary = ()
-                self.stays_outside = False
             case Exited():
                 self._script_pid, self._script_end = 0, str(event)
+
+    def take_over(self, earlier: EvidenceCollector) -> None:
+        """Go on with the script that has come from another training."""
+        self._script_pid, self._script_began = earlier._script_pid, earlier._script_began
+        self._script_end, self.summary = earlier._script_end, ()
 
     def evidence(self, now: float) -> Evidence:
         """Return the facts as of `now`, the event loop's time."""
@@ -92,7 +96,7 @@ class EvidenceCollector:
             auto=node.config.trainer.auto,
             unreached=tuple(membership.unreached()[:MAX_UNREACHED]),
             summary=self.summary,
-            stays_outside=self.stays_outside,
+            training=0 if node.number == FIRST else node.number,
         )
 
     def _refused_by(self) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ part of its time that it spends in dry iterations (`trainer/dry/cost.py`). Nodes
 so each takes its own for those of the fastest machine.
 
 That holds only while the script's steps advance the run, and only if its loop gets shorter by the steps of other nodes.
-All its other time counts without a gain: steps that change nothing, the final averaging, and training outside the run.
+All its other time counts without a gain: steps that change nothing, and the final averaging.
 """
 
 from __future__ import annotations
@@ -104,15 +104,14 @@ class SpeedUp:
             return math.nan
         # The script may have shown only at its end that no node has saved it a step.
         alone_s = min(self._alone_s, self._training_s) if self._makes_all_steps else self._alone_s
-        no_op_s, outside_s = self._unshared_s
-        return (alone_s + outside_s) / (self._training_s + self._finishing_s + no_op_s + outside_s)
+        return alone_s / (self._training_s + self._finishing_s + self._unshared_s)
 
     @property
-    def _unshared_s(self) -> tuple[float, float]:
-        """The time of the no-op steps before and after `_training_s`, and that of the training outside the run."""
+    def _unshared_s(self) -> float:
+        """The time of the no-op steps before and after `_training_s`."""
         if (model_buffer := self._node.training.model_buffer) is None:
-            return 0.0, 0.0
-        return max(0.0, model_buffer.header.no_op_s - self._no_op_s), model_buffer.header.outside_s
+            return 0.0
+        return max(0.0, model_buffer.header.no_op_s - self._no_op_s)
 
     @property
     def _makes_all_steps(self) -> bool:
@@ -158,7 +157,7 @@ class SpeedUp:
             return f"{fact}."
         if self._makes_all_steps:
             return f"{fact}. Each node has made all steps of the script."
-        no_op_s = self._no_op_s + self._unshared_s[0]
+        no_op_s = self._no_op_s + self._unshared_s
         steps_have_saved_time = self._alone_s >= LOW * (self._training_s - self._no_op_s)
         if steps_have_saved_time and no_op_s > max(self._finishing_s, (1 - SLOWER) * self._training_s):
             return f"{fact}. Steps that changed nothing took {duration(no_op_s)}."

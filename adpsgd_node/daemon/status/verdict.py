@@ -29,7 +29,8 @@ def judge(status: Status) -> str:
 
 def explanation_of(status: Status) -> str:
     """Return what `explain` prints of a running node: one line, and below it what `--auto` has understood."""
-    lines = f"{status.self_member.name} of run {status.run_id} {judge(status)}", *status.evidence.summary
+    training = f", in its script's training {status.evidence.training}," * bool(status.evidence.training)
+    lines = f"{status.self_member.name} of run {status.run_id}{training} {judge(status)}", *status.evidence.summary
     return "\n".join(map(printable, lines))
 
 
@@ -120,9 +121,6 @@ def _has_no_script(status: Status) -> str | None:
     before = f"; the previous script process {evidence.script_end}" if evidence.script_end else ""
     if evidence.script_pid:
         running = f"Process {evidence.script_pid} has been running for {duration(evidence.script_age_s)}{before}"
-        if evidence.stays_outside:
-            todo = "wait for the script's end, or share its next model by starting all nodes with --fresh"
-            return _told("is outside the run: its script trains later models on this machine alone", running, todo)
         if evidence.auto:
             todo = "wait if it is still loading: it joins the run when it begins to train"
             return _told("is not training: its script has not begun to train", running, todo)

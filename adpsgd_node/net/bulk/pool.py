@@ -35,7 +35,7 @@ SEAL_KEY = "adpsgd-bulk-seal"
 """Metadata key with which the two ends agree on the secret (`net.bulk.secret`) that seals the messages of the pooled
 connection (`net.bulk.seal`). It is used over TLS only."""
 
-PoolKey = tuple[Certificates | None, str, int]
+PoolKey = tuple[Certificates | None, str, int, str]
 """What a pooled connection was opened with: the certificates, the name of the node that must answer (empty: any), and
 the number of connections asked for. Only a stream that wants the same may use it."""
 

@@ -27,6 +27,7 @@ from adpsgd_node.resume.files.aside_file import Change
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.open_files import OpenFile
+from adpsgd_node.resume.training_folders import FIRST, later_numbers, script_folder_of, script_folders
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.system.source_files import is_installed
 
@@ -196,11 +197,6 @@ class FileWatch:
         """Keep the results of a script that has not joined, as its own checkpoint has left it nothing to train."""
         if self.files is not None and not self.files.has_joined:
             self._report(self.files.keep_both)
-
-    def script_stays_outside(self) -> None:
-        """Leave its files to a script that will not join, and so trains as under plain Python."""
-        if self.files is not None and not self.files.has_joined:
-            self._report(self.files.accept)
 
     @contextlib.contextmanager
     def _unless_rival_was_first(self, path: str | None) -> Iterator[None]:
@@ -439,19 +435,43 @@ def watch_until_join() -> None:
 def files_at_join(folder: Path, *, leads: bool) -> KeptFiles:
     """Return the files of a script that joins, and watch these from here on. leads: whether this is rank 0."""
     files = WATCHED.files
-    if files is None or files.has_joined or files.folder != folder:
+    if files is not None and files.folder != folder and folder in _trainings_folders():
+        files = files_of_next_training(folder)
+    elif files is None or files.has_joined or files.folder != folder:
         recovers = leads and files is None and _is_first_process(folder, holds=False)
-        earlier, files = files, _recovered_files(folder) if recovers else KeptFiles(folder)
+        earlier, files = files, _recovered_files(folder) if recovers else _new_files(folder)
         if earlier is not None:
             earlier.open_files.stop_reporting()
         WATCHED.files = files
+    assert files is not None, "it has been created"
     files.joined(leads=leads)
     return files
 
 
+def files_of_next_training(folder: Path) -> KeptFiles | None:
+    """Protect the files of the training that has this `SCRIPT_FOLDER`, in place of those of the previous one."""
+    if (earlier := WATCHED.files) is not None and earlier.folder != folder:
+        earlier.release(keep=earlier.created)
+        WATCHED.files = _new_files(folder, earlier)
+    return WATCHED.files
+
+
+def _trainings_folders() -> list[Path]:
+    """Return the `SCRIPT_FOLDER` of each of the script's trainings, in their order."""
+    first = script_folder(any_rank=True)
+    return (
+        [] if first is None else [script_folder_of(first, number) for number in (FIRST, *later_numbers(first.parent))]
+    )
+
+
+def _new_files(folder: Path, previous: KeptFiles | None = None) -> KeptFiles:
+    folders = _trainings_folders()
+    return KeptFiles(folder, folders if folder in folders else (), previous)
+
+
 def _recovered_files(folder: Path) -> KeptFiles:
-    problems = put_all_back(folder)
-    files = KeptFiles(folder)
+    problems = [problem for one in script_folders(folder) for problem in put_all_back(one)]
+    files = _new_files(folder)
     files.problems += problems
     return files
 

@@ -27,7 +27,7 @@ import re
 import threading
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from types import CodeType
 from typing import IO, Any
@@ -37,8 +37,11 @@ from adpsgd_node.resume.files.displaced_files import DisplacedFiles
 from adpsgd_node.resume.files.journal import KEPT_FOLDER, Journal, keep_beside
 from adpsgd_node.resume.files.model_files import head_of, is_cut_off, is_model, series_of
 from adpsgd_node.resume.files.open_files import OpenFile, OpenFiles, Use, mapped_files
+from adpsgd_node.resume.files.other_trainings import OtherTrainings
 from adpsgd_node.resume.files.own_versions import OwnVersions
 from adpsgd_node.resume.files.written_files import MAX_FILES, WrittenFiles, files_of_training
+from adpsgd_node.resume.training_folders import NAME as TRAINING_NAME
+from adpsgd_node.resume.training_folders import TRAINING_FILE
 from adpsgd_node.source.frames import script_frames
 from adpsgd_node.system.source_files import is_installed
 
@@ -55,12 +58,19 @@ _MAP_HEAD_BYTES = 1 << 20
 class KeptFiles:
     """The files of one process of a script. All paths are absolute, and have no links among their folders."""
 
-    def __init__(self, folder: Path) -> None:
-        """Protect the files that the record in a node's `SCRIPT_FOLDER` names."""
-        self.folder, self.record, self.open_files = folder, WrittenFiles(folder), OpenFiles()
+    def __init__(self, folder: Path, trainings: Sequence[Path] = (), previous: KeptFiles | None = None) -> None:
+        """Protect the files that the record in a node's `SCRIPT_FOLDER` names.
+
+        trainings: the `SCRIPT_FOLDER` of each of the script's trainings in their order, among them `folder`.
+        previous: the files of the training from which the script has come.
+        """
+        self.folder, self.record = folder, WrittenFiles(folder)
+        self.open_files: OpenFiles = OpenFiles() if previous is None else previous.open_files
         self.journal = Journal(folder, self.open_files)
         self.problems, self.withdrawn = self.journal.problems, self.journal.withdrawn
-        self.own, self.displaced = OwnVersions(), DisplacedFiles(folder, self.problems)
+        self.own: OwnVersions = OwnVersions() if previous is None else previous.own
+        self.displaced = DisplacedFiles(folder, self.problems)
+        self.others = OtherTrainings(folder, trainings or [folder], self.problems)
         self.has_joined = False
         self.earlier = set(self.record.in_training)
         """The files of the training in earlier starts."""
@@ -74,7 +84,7 @@ class KeptFiles:
         """False once the script's loop is known to compare no scores, so that a later model supersedes any other."""
         self.routine: set[str] = set()
         """The `series_of` the files that scripts save without a better score, so that any later one supersedes them."""
-        self.protected = set(self.earlier)
+        self.protected = self.earlier | self.others.of_later
         self.created: set[str] = set()
         """The new files that the script has written since it joined, while others were protected."""
         self.logs: set[str] = set()
@@ -102,12 +112,13 @@ class KeptFiles:
         """Whether the script is past its own epochs, and may rotate a file of its own away that is still protected."""
         self.earlier_folders = _folders_of(self.earlier)
         """The folders in which the training has written a file in earlier starts, and those above them."""
-        self._is_restart = bool(self.earlier) or not self.record.is_complete
+        self._is_restart = bool(self.protected) or not self.record.is_complete
         self.is_behind = self._is_restart
         """Whether the run was trained before this script's first step, so that any file may stem from that training."""
         self._is_catching_up = True
-        checkpoints = re.escape(os.path.realpath(folder.parent))
-        self._of_node = re.compile(rf"{checkpoints}/(\d+|{re.escape(folder.name)}|{KEPT_FOLDER}|earlier|\.[^/]+)(/|$)")
+        checkpoints = re.escape(os.path.realpath(self.others.first.parent))
+        names = rf"\d+|{re.escape(folder.name)}|{KEPT_FOLDER}|{TRAINING_NAME.pattern}|earlier|\.[^/]+"
+        self._of_node = re.compile(rf"{checkpoints}/({names})(/|$)")
         """Matches the node's own files. A script that removes their folder must not find new files in it."""
         self._repeats = self._skips = False
         self._results: set[str] = set()
@@ -121,6 +132,23 @@ class KeptFiles:
         """The number of changes by each thread."""
         self._began_ns = _time_of_files(folder)
         self._lock = threading.RLock()  # scripts also save in threads
+        self._repeated_logs: set[str] = set()
+        """The files that have already got what the script appends between its previous training and this one."""
+        if previous is not None:
+            self._follow(previous)
+
+    def _follow(self, previous: KeptFiles) -> None:
+        self.problems += previous.problems
+        self.displaced.notes += previous.displaced.notes
+        for path in self.others.of_earlier - self.protected:
+            self.own.add(path)
+        for path in self.protected:  # their versions may be newer than what the script has written in this start
+            self.own.discard(path)
+        if previous.has_joined and (self.folder / TRAINING_FILE).exists():
+            self._repeated_logs = set(self.others.of_earlier)
+            self._is_restart = True
+        if self.protects:
+            self.open_files.report_to(self._writing)
 
     @property
     def protects(self) -> bool:
@@ -136,6 +164,10 @@ class KeptFiles:
         """
         is_undone = is_draft = False
         is_known = not source or self.knows_origin(source)
+        if change is not Change.APPEND:
+            self._repeated_logs.discard(path)
+            if writes and path not in self.shared:
+                self.others.before_overwriting(path)
         if self._is_catching_up and path in self.shared and not self._is_own(path):
             self.protected.add(path)
         if self.protects:
@@ -288,6 +320,8 @@ class KeptFiles:
             self.is_behind = self._is_restart = False
         if leads:
             self.journal.adopt()
+        self._undo(self._repeated_logs.intersection(self.journal.paths))
+        self._repeated_logs.clear()
         self.has_joined = True
         for opened in self.open_files.named():
             self._add(opened.path)
@@ -317,6 +351,14 @@ class KeptFiles:
                 self.own.discard(path)
                 for log in logs:
                     log.reopen()
+
+    def show_own_models(self) -> None:
+        """Put this training's saved models in place, where another training has saved its own under the same name."""
+        paths = self.others.to_swap(self.earlier - self.shared)
+        self._undo(paths.intersection(self.journal.paths))
+        for path in paths:
+            self.others.swap(path)
+            self.own.discard(path)
 
     def adopt(self, path: str) -> None:
         """Count a copy that the node has made as a file of the script's earlier training."""
@@ -437,7 +479,7 @@ class KeptFiles:
     def _is_undone(self, path: str, change: Change) -> bool:
         if path in self._results and not self._repeats:  # the code after the loop writes this file, too
             self._accept([path])
-        if path in self.journal.paths:
+        if path in self.journal.paths or path in self._repeated_logs:
             return True
         if (self._skips if change is Change.APPEND else self._repeats) and not _is_cache(path):
             return True

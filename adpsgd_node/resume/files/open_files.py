@@ -92,6 +92,11 @@ class OpenFiles:
             for name in _WATCHED_METHODS:
                 Patch.FILES.put(raw, name, functools.partial(self._call, raw, name, opened, around))
 
+    def report_to(self, around: Around) -> None:
+        """Enclose the further calls of all files that are open."""
+        for file, opened in self._listed():
+            self.add(file, opened, around)
+
     def stop_reporting(self) -> None:
         for file, _ in self._listed():
             if (raw := _raw_of(file)) is not None:

@@ -277,7 +277,7 @@ def resume(
     from_save: whether the script has loaded a checkpoint that it wrote in this run.
     """
     optimizers = training.optimizers
-    by_script = any(float(state.get("step", 1)) > 0 for one in optimizers for state in list(one.state.values())[:1])
+    by_script = training.has_resumed
     rates = [[deepcopy(group.get("lr")) for group in optimizer.param_groups] for optimizer in optimizers]
     kept: list[Mapping[str, Any]] = []
     note_given(optimizers, user.objects, resumed=by_script or from_save)

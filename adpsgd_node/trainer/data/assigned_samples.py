@@ -189,10 +189,14 @@ class AssignedSamples(Positions):
     def use(self, spans: Sequence[range]) -> None:
         """Count drawn positions as trained."""
         uncounted = self._uncounted
+        if spans[1:]:  # the micro-batches of a step usually follow each other
+            spans = _joined(spans)
         for span in spans:
             start, stop = uncounted[0] if uncounted else (-1, -1)
-            if span.start == start and span.stop < stop and not self._trained_early.spans:  # the usual case
+            if span.start == start and span.stop <= stop and not self._trained_early.spans:  # the usual case
                 uncounted[0] = span.stop, stop
+                if span.stop == stop:
+                    uncounted.popleft()
                 self._assigned.use(span.stop - start)
             elif span:
                 self._read_table()
@@ -270,3 +274,13 @@ class AssignedSamples(Positions):
 
 def _ranges(spans: Iterable[range]) -> Ranges:
     return Ranges.of((span.start, span.stop) for span in spans)
+
+
+def _joined(spans: Sequence[range]) -> Sequence[range]:
+    """Return one range if each span begins where the one before it ends; else the spans as they are."""
+    stop = spans[0].start
+    for span in spans:
+        if span.start != stop:
+            return spans
+        stop = span.stop
+    return [range(spans[0].start, stop)]

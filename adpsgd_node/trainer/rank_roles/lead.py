@@ -242,7 +242,7 @@ class LeadingNode(Node):
         if not self._strategy.sharded:
             return super()._write_model(agreed)
         assert isinstance(model_buffer, StagedModelBuffer), "as `Lead` has checked"
-        return save_model_buffer(Path(attached.output), model_buffer, self._frozen.capture(), attached, agreed)
+        return save_model_buffer(self._model_folder, model_buffer, self._frozen.capture(), attached, agreed)
 
 
 def pass_on(error: AdpsgdError, server: socket.socket, rank: Rank, lead: Lead | None) -> None:

@@ -60,12 +60,14 @@ class DividedRate:
         # Made once, as a compiled step is compiled again if it calls other function objects.
         self._around_closure = not_compiled(self._before_closure), not_compiled(self._after_closure)
         self._has_declined = False
+        self._is_adaptive = functools.cache(is_adaptive)
+        """It is first asked once the optimizers have a state, after which the answer stays."""
         header.keeps_whole = not all(map(is_known, optimizers))
 
     def factor(self, optimizer: Optimizer) -> float:
         """Return the factor on an optimizer's rate. Call this once in each of its steps."""
         divisor = self._steps.divisor
-        if not self.applies or not is_adaptive(optimizer):
+        if not self.applies or not self._is_adaptive(optimizer):
             return 1 / divisor
         moments = moments_size.followed(optimizer, self._steps.made)
         return moments.step(moment_ratio(divisor, self._view.noise), self._clipped) / divisor
@@ -75,7 +77,7 @@ class DividedRate:
 
         The measured noise is left out, as each new value would have a compiled step compiled again.
         """
-        return 1 / math.sqrt(self._steps.divisor) if is_adaptive(optimizer) else 1.0
+        return 1 / math.sqrt(self._steps.divisor) if self._is_adaptive(optimizer) else 1.0
 
     def before_step(self) -> None:
         """Check that the rules hold for the step that begins. Not for a no-op step."""

@@ -8,6 +8,7 @@ the device has reached them. A closure computes micro-batches, so its time is no
 from __future__ import annotations
 
 import itertools
+import operator
 import statistics
 from collections import deque
 from typing import NamedTuple
@@ -18,6 +19,8 @@ from adpsgd_node.trainer.device.marks import Mark, Marker
 
 TIMED_STEPS = 7
 """The optimizer's time is the median of so many steps."""
+
+_is_reached = operator.attrgetter("at.is_reached")
 
 
 class _Mark(NamedTuple):
@@ -54,7 +57,7 @@ class OptimizerTime:
         # A no-op step has only its end, and the first step lacks the beginning of its micro-batches.
         if len(marks) > 2 and not marks[0].begins and len(self._unread) < TIMED_STEPS:
             self._unread.append((marks, divisor))
-        while self._unread and all(mark.at.is_reached for mark in self._unread[0][0]):
+        while self._unread and all(map(_is_reached, self._unread[0][0])):
             self._read(*self._unread.popleft())
         if len(self._times) < TIMED_STEPS:
             return None

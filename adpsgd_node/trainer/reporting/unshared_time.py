@@ -18,10 +18,6 @@ class UnsharedTime:
         """Count the time since the last step, as this one has changed nothing."""
         self._header.no_op_s += self._span_s()
 
-    def outside_step(self) -> None:
-        """Count the time since the last step, as this node has made the present one alone, after the run's end."""
-        self._header.outside_s += self._span_s()
-
     def node_finished(self) -> None:
         """Leave out the time in `finish`, which the daemon measures itself."""
         self._counted_until = time.monotonic()

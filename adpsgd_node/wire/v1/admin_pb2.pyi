@@ -190,7 +190,7 @@ class Logged(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[float] = ..., step: _Optional[int] = ...) -> None: ...
 
 class Evidence(_message.Message):
-    __slots__ = ("ending", "shut_out", "disbelief", "script_pid", "script_age_s", "script_end", "step_age_s", "hang", "steps_wait", "waits_for", "unanswered_pings", "refused_by", "averages", "exchange_age_s", "certificate_left_s", "processors", "auto", "unreached", "summary", "stays_outside")
+    __slots__ = ("ending", "shut_out", "disbelief", "script_pid", "script_age_s", "script_end", "step_age_s", "hang", "steps_wait", "waits_for", "unanswered_pings", "refused_by", "averages", "exchange_age_s", "certificate_left_s", "processors", "auto", "unreached", "summary", "training")
     ENDING_FIELD_NUMBER: _ClassVar[int]
     SHUT_OUT_FIELD_NUMBER: _ClassVar[int]
     DISBELIEF_FIELD_NUMBER: _ClassVar[int]
@@ -210,7 +210,7 @@ class Evidence(_message.Message):
     AUTO_FIELD_NUMBER: _ClassVar[int]
     UNREACHED_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
-    STAYS_OUTSIDE_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
     ending: str
     shut_out: str
     disbelief: str
@@ -230,8 +230,8 @@ class Evidence(_message.Message):
     auto: bool
     unreached: _containers.RepeatedScalarFieldContainer[str]
     summary: _containers.RepeatedScalarFieldContainer[str]
-    stays_outside: bool
-    def __init__(self, ending: _Optional[str] = ..., shut_out: _Optional[str] = ..., disbelief: _Optional[str] = ..., script_pid: _Optional[int] = ..., script_age_s: _Optional[float] = ..., script_end: _Optional[str] = ..., step_age_s: _Optional[float] = ..., hang: _Optional[str] = ..., steps_wait: bool = ..., waits_for: _Optional[str] = ..., unanswered_pings: _Optional[int] = ..., refused_by: _Optional[_Iterable[str]] = ..., averages: bool = ..., exchange_age_s: _Optional[float] = ..., certificate_left_s: _Optional[float] = ..., processors: _Optional[float] = ..., auto: bool = ..., unreached: _Optional[_Iterable[str]] = ..., summary: _Optional[_Iterable[str]] = ..., stays_outside: bool = ...) -> None: ...
+    training: int
+    def __init__(self, ending: _Optional[str] = ..., shut_out: _Optional[str] = ..., disbelief: _Optional[str] = ..., script_pid: _Optional[int] = ..., script_age_s: _Optional[float] = ..., script_end: _Optional[str] = ..., step_age_s: _Optional[float] = ..., hang: _Optional[str] = ..., steps_wait: bool = ..., waits_for: _Optional[str] = ..., unanswered_pings: _Optional[int] = ..., refused_by: _Optional[_Iterable[str]] = ..., averages: bool = ..., exchange_age_s: _Optional[float] = ..., certificate_left_s: _Optional[float] = ..., processors: _Optional[float] = ..., auto: bool = ..., unreached: _Optional[_Iterable[str]] = ..., summary: _Optional[_Iterable[str]] = ..., training: _Optional[int] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ("timeout_s",)

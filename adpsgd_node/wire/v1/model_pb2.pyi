@@ -123,7 +123,7 @@ class DataSums(_message.Message):
     def __init__(self, values: _Optional[_Iterable[float]] = ..., size: _Optional[int] = ..., augmented: _Optional[int] = ..., platform: _Optional[int] = ..., resumed: bool = ..., varies: bool = ...) -> None: ...
 
 class OfferResponse(_message.Message):
-    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover", "data_sums")
+    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover", "data_sums", "setup")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     HAS_MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +139,7 @@ class OfferResponse(_message.Message):
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
     DATA_SUMS_FIELD_NUMBER: _ClassVar[int]
+    SETUP_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     source: _membership_pb2.Member
     has_model: bool
@@ -154,7 +155,16 @@ class OfferResponse(_message.Message):
     samples: _containers.RepeatedCompositeFieldContainer[TensorSample]
     handover: Handover
     data_sums: DataSums
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ..., data_sums: _Optional[_Union[DataSums, _Mapping]] = ...) -> None: ...
+    setup: Setup
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ..., data_sums: _Optional[_Union[DataSums, _Mapping]] = ..., setup: _Optional[_Union[Setup, _Mapping]] = ...) -> None: ...
+
+class Setup(_message.Message):
+    __slots__ = ("own", "first")
+    OWN_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    own: str
+    first: str
+    def __init__(self, own: _Optional[str] = ..., first: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
     __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments", "kept")

@@ -43,16 +43,16 @@ def wrong_training(trial: Trial) -> Iterator[str]:
     for name, notes in trial.nodes.items():
         for rank in range(trial.plan.ranks):
             for start, own in enumerate(starts_of(notes, rank)):
-                updates += _updates(own, name, rank, start)
+                updates += updates_of(own, name, rank, start)
                 yield from (f"backward: on {name}, {fault}" for fault in list(_wrong_backwards(trial, own))[:1])
-    expected = {update.key: update for update in _updates(trial.alone, "alone", 0, 0)}
+    expected = {update.key: update for update in updates_of(trial.alone, "alone", 0, 0)}
     for check in (_wrong_gradients, _wrong_rates):
         faults = list(check(trial, updates, expected))
         yield from (f"{fault} ({len(faults)} steps)" for fault in faults[:1])
     yield from _wrong_rows(trial, updates, list(expected.values()))
 
 
-def _updates(notes: Notes, name: str, rank: int, start: int) -> Iterator[Update]:
+def updates_of(notes: Notes, name: str, rank: int, start: int) -> Iterator[Update]:
     batches: Notes = []
     iteration = {"seen": {"step": -1}}
     for note in notes:
@@ -118,7 +118,7 @@ def _wrong_rows(trial: Trial, updates: list[Update], expected: list[Update]) -> 
         yield f"rows: {again} batches were trained again"
     visits = Counter(row for batch in batches for row in batch["rows"])
     due = plan.ranks * sum(len(batch["rows"]) for update in expected for batch in update.batches)
-    trained, untold = visits.total(), _untold_rows(trial, updates)
+    trained, untold = visits.total(), untold_rows(trial, updates)
     step = plan.accumulation * BATCH * plan.ranks
     surplus = SHARED_STEPS * step
     # A loop that counts its steps finishes before its last one, so that a save before that step has the run's model.
@@ -134,7 +134,7 @@ def _wrong_rows(trial: Trial, updates: list[Update], expected: list[Update]) -> 
             yield f"rows: {lacking} visits of {epochs} whole epochs are lacking"
 
 
-def _untold_rows(trial: Trial, updates: list[Update]) -> int:
+def untold_rows(trial: Trial, updates: list[Update]) -> int:
     """Return the rows in the last steps of a killed node, of which the other node may not have heard."""
     killed = [update for update in updates if (update.node, update.start) == ("b", 0)]
     if trial.plan.event != "node killed" or not killed:

@@ -22,8 +22,6 @@ class Folds(NamedTuple):
     lines: str
     """They call `experiment`, or else their last line is the header of a loop that has the whole training."""
     count: int = 2
-    has_same_calls: bool = True
-    """Whether all folds begin from the same lines, so that a restart cannot tell which one is the run's."""
 
     @property
     def has_function(self) -> bool:
@@ -35,7 +33,7 @@ FOLDS = {
     "folds": Folds("for fold in range(2)"),
     "folds in a function": Folds("for fold in range(2):\n    experiment(fold)"),
     "folds in a comprehension": Folds("results = [experiment(fold) for fold in (0, 1)]"),
-    "folds in two calls": Folds("experiment(0)\nexperiment(1)", has_same_calls=False),
+    "folds in two calls": Folds("experiment(0)\nexperiment(1)"),
     "remaining folds": Folds(
         "for fold in range(2):\n"
         '    if not Path(root, f"done-{fold}").exists():\n'

@@ -8,7 +8,7 @@ from typing import Any
 
 from oracle.judge import Verdict
 from oracle.restarts.keeping import endings_of, wrong_files, wrong_kept_model
-from oracle.restarts.later_folds import of_run, wrong_later_folds
+from oracle.restarts.later_folds import of_first_fold, wrong_later_folds
 from oracle.restarts.plan import WAYS
 from oracle.restarts.training import wrong_training
 from oracle.restarts.trial import Trial
@@ -23,7 +23,7 @@ def judge(trial: Trial) -> Verdict:
     if failures := list(_failures(trial)):
         return Verdict(wrong=failures)
     wrong = list(wrong_later_folds(trial))
-    trial = of_run(trial)
+    trial = of_first_fold(trial)
     wrong += wrong_training(trial)
     if trial.plan.has_habits:
         wrong += wrong_understanding(trial)

@@ -159,8 +159,7 @@ class Cluster:
             self._held.add(name)
         elif note["point"] == "step":
             self._returning -= {name} - self._stopping
-            if not note["fold"] or name in self._stopping:  # no node waits for another in a later fold
-                await self._pace(name, note)
+            await self._pace(name, note)
         await _until(lambda: name not in self._held)
 
     def _stop_is_due(self, note: Note) -> bool:

@@ -21,29 +21,29 @@ PASS = " for batch in load(): step()"
 INNER, ALL = "epoch batch", "k epoch batch"
 
 SCRIPTS = {
-    "folds": ("for k in range(3):\n opt = create()\n fit(opt)", INNER, True),
-    "inline": ("for k in range(3):\n opt = create()\n for epoch in range(5):\n " + PASS, INNER, True),
-    "a grid": ("for rate in [1, 2]:\n for k in range(3): fold(k)", INNER, True),
-    "only unfinished folds": ("for k in range(3):\n if k > 0:\n  fold(k)", INNER, True),
-    "trials": ("while True: fold(0)", INNER, True),
-    "a comprehension": ("[fold(k) for k in range(3)]", INNER, True),
-    "two calls": ("fold(0)\nfold(1)", INNER, True),
-    "one experiment": ("for k in range(box.runs): fold(k)", INNER, False),
-    "one round": ("opt = create()\nfor k in enumerate([7]): fit(opt)", INNER, False),
-    "counted steps": ("for k in range(3):\n opt = create()\n for n in range(9): step()", "n", True),
-    "chosen by an option": ("for k in range(3):\n if box.runs:\n  opt = create()\n fit(opt)", INNER, True),
+    "folds": ("for k in range(3):\n opt = create()\n fit(opt)", INNER, "[0]"),
+    "inline": ("for k in range(3):\n opt = create()\n for epoch in range(5):\n " + PASS, INNER, "[0]"),
+    "a grid": ("for rate in [1, 2]:\n for k in range(3): fold(k)", INNER, "[1, 0]"),
+    "only unfinished folds": ("for k in range(3):\n if k > 0:\n  fold(k)", INNER, "[1]"),
+    "trials": ("while True: fold(0)", INNER, ""),
+    "a comprehension": ("[fold(k) for k in range(3)]", INNER, ""),
+    "two calls": ("fold(0)\nfold(1)", INNER, ""),
+    "one experiment": ("for k in range(box.runs): fold(k)", INNER, ""),
+    "one round": ("opt = create()\nfor k in enumerate([7]): fit(opt)", INNER, ""),
+    "counted steps": ("for k in range(3):\n opt = create()\n for n in range(9): step()", "n", "[0]"),
+    "chosen by an option": ("for k in range(3):\n if box.runs:\n  opt = create()\n fit(opt)", INNER, "[0]"),
     "chosen by the round": (
         "for k in 'ab':\n if k == 'a':\n  o = create()\n else:\n  o = create()\n fit(o)",
         INNER,
-        True,
+        "['a']",
     ),
-    "stages": ("opt = create()\nfor k in range(2): fit(opt)", ALL, False),
-    "one epoch with phases": ("create()\nfor k in range(1):\n for phase in 'tv':\n " + PASS, "k phase batch", False),
-    "in the first round": ("for k in range(3):\n if k == 0:\n  opt = create()\n" + PASS, "k batch", False),
-    "if there is none": ("opt = None\nfor k in range(3):\n opt = opt or create()\n fit(opt)", ALL, False),
-    "an attribute": ("def f():\n if not box.opt:\n  box.opt = create()\n fit(0)\nfor k in range(3): f()", ALL, False),
-    "an argument": ("def f(o):\n if not o:\n  o = create()\n fit(o)\nfor k in range(3): f(box.opt)", ALL, False),
-    "a getter": ("def f():\n if box.opt: return\n box.opt = create()\nfor k in range(3): fit(f())", ALL, False),
+    "stages": ("opt = create()\nfor k in range(2): fit(opt)", ALL, ""),
+    "one epoch with phases": ("create()\nfor k in range(1):\n for phase in 'tv':\n " + PASS, "k phase batch", ""),
+    "in the first round": ("for k in range(3):\n if k == 0:\n  opt = create()\n" + PASS, "k batch", ""),
+    "if there is none": ("opt = None\nfor k in range(3):\n opt = opt or create()\n fit(opt)", ALL, ""),
+    "an attribute": ("def f():\n if not box.opt:\n  box.opt = create()\n fit(0)\nfor k in range(3): f()", ALL, ""),
+    "an argument": ("def f(o):\n if not o:\n  o = create()\n fit(o)\nfor k in range(3): f(box.opt)", ALL, ""),
+    "a getter": ("def f():\n if box.opt: return\n box.opt = create()\nfor k in range(3): fit(f())", ALL, ""),
 }
 
 
@@ -51,8 +51,8 @@ class SteppedError(Exception):
     pass
 
 
-@pytest.mark.parametrize(("source", "loops", "repeats"), SCRIPTS.values(), ids=SCRIPTS)
-def test_only_the_loops_of_one_optimizer_stay(tmp_path, monkeypatch, source: str, loops: str, repeats: bool) -> None:
+@pytest.mark.parametrize(("source", "loops", "values"), SCRIPTS.values(), ids=SCRIPTS)
+def test_only_the_loops_of_one_optimizer_stay(tmp_path, monkeypatch, source: str, loops: str, values: str) -> None:
     path, source = str(tmp_path / "train.py"), FIT + OWN + source
     monkeypatch.setitem(SOURCES, path, source.encode())
     monkeypatch.setattr(frames, "_RUNNER", run_code.__code__.co_filename)
@@ -66,14 +66,14 @@ def test_only_the_loops_of_one_optimizer_stay(tmp_path, monkeypatch, source: str
         return [0]
 
     def step():
-        repetition = set_aside(creations, around)
+        round_of_loops = set_aside(creations, around)
         stack = frames.running_frames()[::-1]
         names = " ".join(ast.unparse(loop.target) for running in stack for loop in running.loops)
-        raise SteppedError(names, bool(repetition.place), trains_again(stack))
+        raise SteppedError(names, round_of_loops, trains_again(stack))
 
     of_torch = globals() | {"__name__": "torch"}  # so that these frames do not count as the script's
     variables = {f.__name__: FunctionType(f.__code__, of_torch, closure=f.__closure__) for f in (create, load, step)}
     with pytest.raises(SteppedError) as stepped:
         run_code(compile(source, path, "exec"), variables | {"box": SimpleNamespace(runs=1, opt=None)})
     AROUND_TRAINING.clear()
-    assert stepped.value.args == (loops, repeats, False)
+    assert stepped.value.args == (loops, values, False)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from adpsgd_node.auto.summary import Subject, Summary
-from adpsgd_node.source.outer_loops import Repetition
 from adpsgd_node.trainer.node import loop_of
 from support.counted_script import counted_scripts
 
@@ -74,7 +73,7 @@ def test_a_later_call_is_a_second_stage_only_if_it_can_reach_the_training(counte
 def test_stages_without_a_target_get_the_advice_to_give_all_their_epochs(counted, capsys, calls, target, lines) -> None:
     def summarize_first_epoch(steps: int) -> None:
         if steps == 10:
-            Summary(loop_of(counted._node), Subject("model", "loader", "train.py:1", Repetition())).update(True)
+            Summary(loop_of(counted._node), Subject("model", "loader", "train.py:1")).update(True)
 
     counted.note = summarize_first_epoch
     source = "def fit():\n    for epoch in range(3):\n        for batch in loader: train()\n"

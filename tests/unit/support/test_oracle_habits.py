@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from oracle.restarts.habits import KEEPERS, NOISES, OUTER_LOOPS, RESUMES, SUMS
 from oracle.restarts.keeping import wrong_kept_model
-from oracle.restarts.later_folds import STAYS_OUTSIDE, of_run, wrong_later_folds
+from oracle.restarts.later_folds import of_first_fold, wrong_later_folds
 from oracle.restarts.plan import EPOCHS, Plan, draw_with_habits
 from oracle.restarts.script import files
 from oracle.restarts.trial import Note, Trial
@@ -91,44 +91,35 @@ def test_two_nodes_must_not_train_the_same_rows(first_of_b: int, kinds: set[str]
 # Later folds
 
 
-def fold(number: int, steps: int = 4, **changes: object) -> Notes:
-    """Return the notes of a fold, which ends after four steps. A model is known by the number of its steps."""
+def fold(number: int, first: int = 0, end: int | None = None, model: int = 0) -> Notes:
+    """Return the steps of a fold. A model is known by the number of its steps, plus 1,000 for each earlier fold."""
+    steps, base = Plan().steps, model or 1000 * number
 
     def step(made: int) -> Note:
-        models = {"before": {"weight": made}, "after": {"weight": made + 1}}
-        return {"point": "step", "epoch": made, "rows": [made], "noise": None, "setup": {}, **models, **changes}
+        models = {"before": {"weight": base + made}, "after": {"weight": base + made + 1}}
+        return {"point": "step", "epoch": made // steps, "setup": {"lr": 1}, "fold": number, **models}
 
-    notes = [{"point": "training begins", "weight": 0, "made": 0}, *map(step, range(steps))]
-    notes += [{"point": "training ends"}] if steps == 4 else []
-    return [note | {"fold": number} for note in notes]
+    return list(map(step, range(first, end or EPOCHS * steps)))
 
 
-def stopped_in_second_fold(second: Notes, log: str = STAYS_OUTSIDE, last_model: str = "the run's") -> Trial:
-    first = [START, *fold(0), *fold(1, steps=2), STOP]
-    notes = [*first, START | {"model": "the run's"}, *second, {"point": "exit", "model": last_model}]
-    return Trial(Plan(outer_loop="folds"), fold(0) + fold(1), {"a": stamped(notes)}, {"a": log})
+def stopped_in_second_fold(second: Notes) -> Trial:
+    notes = [START, *fold(0), *fold(1, end=5), STOP, START, *second]
+    return Trial(Plan(outer_loop="folds"), fold(0) + fold(1), {"a": stamped(notes)}, {"a": ""})
 
 
-@pytest.mark.parametrize("second", [fold(0) + fold(1), fold(1)], ids=["all folds", "the remaining fold"])
-def test_a_start_outside_the_run_may_train_as_plain_python_does(second: Notes) -> None:
-    trial = stopped_in_second_fold(second)
+def test_a_later_fold_goes_on_where_it_was_stopped() -> None:
+    trial = stopped_in_second_fold(fold(1, first=5))
     assert not list(wrong_later_folds(trial))
-    assert of_run(trial).nodes["a"] == stamped([START, *fold(0)])
+    assert of_first_fold(trial).nodes["a"] == stamped([START, *fold(0)])
 
 
 @pytest.mark.parametrize(
-    ("trial", "words"),
-    [
-        (stopped_in_second_fold(fold(1, before={"weight": 4})), "another model"),
-        (stopped_in_second_fold(fold(1, rows=[0])), "has rows"),
-        (stopped_in_second_fold([*fold(1, steps=3), {"point": "training ends"}]), "3 steps"),
-        (stopped_in_second_fold(fold(1), log=""), "no warning"),
-        (stopped_in_second_fold(fold(1), last_model="another"), "changed the run's model"),
-    ],
-    ids=["the run's model", "the same order in each epoch", "too few steps", "silence", "another final model"],
+    ("second", "words"),
+    [(fold(1, first=5, model=7), "no step has led to"), (fold(1), "model of step 0"), (fold(1, 5, 9), "has had")],
+    ids=["another fold's model", "from the start", "too few steps"],
 )
-def test_a_later_fold_that_differs_from_plain_python_is_found(trial: Trial, words: str) -> None:
-    (fault,) = wrong_later_folds(trial)
+def test_a_later_fold_that_differs_from_plain_python_is_found(second: Notes, words: str) -> None:
+    (fault,) = wrong_later_folds(stopped_in_second_fold(second))
     assert words in fault
 
 

@@ -214,7 +214,8 @@ def test_a_file_that_a_later_stage_has_overwritten_is_not_called_agreed(script: 
     script.agree_on_epoch(5)
     torch.save(script.model.state_dict(), "best.pt")
     script.agree()
-    script.saved.is_closed = True
+    script.saved.training_ended()
+    assert "have agreed" in script.said.pop()
     script.train()
     torch.save(script.model.state_dict(), name)
     if name != "best.pt":

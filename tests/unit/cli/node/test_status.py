@@ -118,7 +118,7 @@ def test_table_shows_node_run_and_members(sockets, cli, monkeypatch) -> None:
     sockets.add("demo.node-0.sock", example_status())
     text = cli("status")
     for expected in (
-        "run demo, node node-0: training, stalled",
+        "run demo, training 2, node node-0: training, stalled",
         "the run: epoch 8.5 of 20 (42%)",
         "INSECURE",
         "problem: Clock stands still. It shows 1970.\n  do: Wind it up.",

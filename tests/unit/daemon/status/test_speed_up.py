@@ -28,7 +28,7 @@ class Training:
         self.header = SimpleNamespace(
             optimizer_time=0.0, hooks_s=0.0, bookkeeping_s=0.0, busy="", keeps_whole=0, accumulation=0
         )
-        self.header.no_op_s = self.header.dry_s = self.header.outside_s = self.header.makes_all_steps = 0
+        self.header.no_op_s = self.header.dry_s = self.header.makes_all_steps = 0
         self.header.own_step_size = SimpleNamespace(batch=32, rows=0)
         controller = SimpleNamespace(
             divisor=1.0,
@@ -147,14 +147,6 @@ def test_steps_that_change_nothing_and_a_wait_in_finish_count_only_as_time() -> 
     training.header.no_op_s += 25
     assert training.speed_up.whole_run == pytest.approx(50 * 1.8 / 100)
     assert "Steps that changed nothing took 35 s" in training.speed_up.summary()
-
-
-def test_later_folds_take_as_long_as_on_one_machine() -> None:
-    training = Training(TWO, Cost())
-    training.go_on(50)
-    training.finish(0)
-    training.header.outside_s = 150
-    assert training.speed_up.whole_run == pytest.approx((50 * 1.8 + 150) / 200)
 
 
 @pytest.mark.parametrize("known_at_s", [0, 100])
