@@ -136,6 +136,7 @@ class Store:
         self.folder = folder
         self._keep = keep
         self._lease: Lease | None = None
+        self._within: Store | None = None
         self._device = 0
         """Device number of the folder's disk."""
 
@@ -144,15 +145,17 @@ class Store:
         """The folder in which the trainer writes its part of a checkpoint."""
         return self.folder / TRAINER_FOLDER
 
-    def open(self, on_lost: Callable[[], object] = lambda: None) -> list[Path]:
+    def open(self, on_lost: Callable[[], object] = lambda: None, within: Store | None = None) -> list[Path]:
         """Take the folder's lease, and remove the incomplete checkpoints in it. Returns their paths.
 
         on_lost: is called, from any thread, when another node is found to have taken the folder.
+        within: an open store whose folder has this one. Its lease then holds for both.
 
         Raises `ConfigError` if the folder cannot be written to, or another node uses it.
         """
-        self._lease = claim_folder(self.folder, on_lost)
+        self._within, self._lease = within, claim_folder(self.folder, on_lost) if within is None else None
         try:
+            self.folder.mkdir(exist_ok=True)
             abandoned = sorted(path for path in self.folder.iterdir() if path.name.startswith(TEMPORARY))
             for path in abandoned:
                 shutil.rmtree(path)
@@ -183,6 +186,8 @@ class Store:
 
     def check_held(self) -> None:
         """Raise `OSError` if another node has taken the folder, and so may have changed what is in it."""
+        if self._within is not None:
+            self._within.check_held()
         if self._lease is not None and not self._lease.holds():
             raise OSError(errno.EBUSY, "another node writes to this folder now")
 

@@ -321,7 +321,6 @@ class App:
             script_name=script_name(self._script or ()),
             is_exposed=exposed,
             fault=self._fault,
-            leave_folder=self._leave_folder,
         )
         self._trainings = trainings = Trainings(HostedTraining(self._node, process), process)
         await trainings.check_target()

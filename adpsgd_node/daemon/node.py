@@ -116,7 +116,7 @@ class DaemonNode:
         """Which nodes have exchanged with each other lately."""
         self.model_context = self._model_context()
         """Access to this node's model for checkpoints and exports."""
-        self.checkpointing = Checkpointing(config.checkpoint, config.folder, self.model_context, metrics)
+        self.checkpointing: Checkpointing = Checkpointing(config.checkpoint, config.folder, self.model_context, metrics)
         target = config.target
         self.run = Run(asked=AskedTarget(samples=target.samples, epochs=target.epochs, steps=target.steps))
         """What this node knows about the run, except its step and sample counters."""

@@ -828,7 +828,8 @@ class ScriptMemory:
         self.is_watching = self.is_catching_up
         if (files := self._files) is None:
             return
-        has_snapshot = self._phase is Phase.REPEATING or bool(self._last.writer)
+        # An earlier start that has gone on to another training has been through all of this one.
+        has_snapshot = self._phase is Phase.REPEATING or bool(self._last.writer) or files.others.has_later
         if self.is_catching_up and not finished and self._host.is_leaving():
             files.end_replay(protect=files.protected)
         elif self.is_catching_up and finished and self._variables is not None and has_snapshot:

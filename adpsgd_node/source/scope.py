@@ -24,6 +24,8 @@ from adpsgd_node.source.syntax import (
 
 AROUND_TRAINING: set[ast.AST] = set()
 """The loops and functions of which one round or call has the run's whole training; see `outer_loops`."""
+WAITING_OPTIMIZERS: set[int] = set()
+"""The `id` of each optimizer whose first step ends the present training."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -15,7 +15,7 @@ from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from adpsgd_node.source.frames import Running
-from adpsgd_node.source.scope import AROUND_TRAINING
+from adpsgd_node.source.scope import AROUND_TRAINING, WAITING_OPTIMIZERS
 from adpsgd_node.source.syntax import SOURCES, Function, called_name, function_at, is_at_header, tree_of, walk
 from adpsgd_node.source.values import (
     UNKNOWN,
@@ -35,7 +35,7 @@ def trains_again(frames: Sequence[Running]) -> bool:
     """Return whether the script may train again after its outermost loop, as a second stage does.
 
     A call of a function in `AROUND_TRAINING` does not count, as it creates a new optimizer. Nor does the
-    code that follows the creation of one, which begins the script's next training.
+    code from which on the script has gone on to its next training.
 
     frames: the functions that are running during an optimizer step, the outermost first.
     """
@@ -48,7 +48,7 @@ def trains_again(frames: Sequence[Running]) -> bool:
             if calls_stage and any(_repeats_call(one, running.line) for one in walk([running.statement])):
                 return True
             later = _following(running.scope.node.body, (loops[0].end_lineno or 0) if loops else running.line)
-            later = list(itertools.takewhile(functools.partial(_keeps_optimizer, running), later))
+            later = list(itertools.takewhile(functools.partial(_is_of_same_training, search, running), later))
             returns = [one for one in walk(loops[:1]) if isinstance(one, ast.Return)]
             if search.trains([*later, *returns], running.variables, in_loop=False):
                 return True
@@ -62,13 +62,21 @@ def trains_again(frames: Sequence[Running]) -> bool:
     return False
 
 
-def _keeps_optimizer(running: Running, statement: ast.stmt) -> bool:
-    """Return False for a statement that plainly creates an optimizer, as `optimizer = Adam(...)` does."""
+def _is_of_same_training(search: _Search, running: Running, statement: ast.stmt) -> bool:
+    """Return False for a statement that plainly creates an optimizer, or trains with one of `WAITING_OPTIMIZERS`."""
+    used: list[ast.expr] = []
     match statement:
-        case ast.Assign(_, ast.Call(called)) | ast.AnnAssign(_, _, ast.Call(called)):
-            kind, base = running.value(called), getattr(sys.modules.get("torch.optim"), "Optimizer", None)
-            return not (base is not None and issubclass(type(kind), type) and issubclass(kind, base))
-    return True
+        case ast.Assign(_, ast.Call() as call) | ast.AnnAssign(_, _, ast.Call() as call) | ast.Expr(ast.Call() as call):
+            kind, base = running.value(call.func), getattr(sys.modules.get("torch.optim"), "Optimizer", None)
+            if base is not None and issubclass(type(kind), type) and issubclass(kind, base):
+                return False
+            if search.is_running(call, running.variables):
+                used = [*call.args, *(keyword.value for keyword in call.keywords)]
+        case ast.For() | ast.While():
+            methods = (call.func for call in _calls([statement]) if isinstance(call.func, ast.Attribute))
+            used = [method.value for method in methods if method.attr == "step"]
+    optimizers = {id(value) for value in map(running.value, used) if is_optimizer(value)}
+    return not (optimizers and optimizers <= WAITING_OPTIMIZERS)
 
 
 def begins_again(running: Running) -> bool:

@@ -255,7 +255,8 @@ class _JoinAttempt:
         if self._lead is not None and self._meeting is not None:
             self._lead.gather(self._meeting, inventory)
         frozen = FrozenSaver(inventory, attached.state_folder, reader, frozen_rows.whole())
-        frozen.load_files(attached.frozen)
+        # What a later training leaves frozen may come from an earlier one, of which each start has other last digits.
+        frozen.load_files(attached.frozen, warns=training.place.ordinal <= 1)
 
         # Take the model and the state that the daemon chooses.
         go = _wait_to_start(connection, replica, listener, frozen, ready)

@@ -732,7 +732,8 @@ class Loop:
         self._awaits_pass_end = False
         self.agreement.before_finish()
         self.passes.finish()
-        self.check.loop_ended()
+        if reason is not FinishReason.NEXT_TRAINING:  # a late script may get there before the run is known to end
+            self.check.loop_ended()
         self.driver.loop_ended()
 
     def hand_over(self) -> None:

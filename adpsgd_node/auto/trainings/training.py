@@ -22,7 +22,7 @@ from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.resume.files.file_watch import files_of_next_training
 from adpsgd_node.resume.training_folders import TRAINING_FILE, script_folder_of
 from adpsgd_node.source.outer_loops import Calls
-from adpsgd_node.source.scope import AROUND_TRAINING
+from adpsgd_node.source.scope import AROUND_TRAINING, WAITING_OPTIMIZERS
 from adpsgd_node.trainer.node import Node, announce_epochs, loop_of, when_agreed
 
 
@@ -39,6 +39,7 @@ class ScriptTraining:
         self.node, self.origins = node, origins
         self.loop = loop = loop_of(node)
         self.optimizers = TrainingOptimizers(model, loop.training.optimizers)
+        WAITING_OPTIMIZERS.update(map(id, self.optimizers.waiting))
         self.record = RecordKeeper(loop, settings)
         self.generators = EqualGenerators(loop, seed)
         self.is_in_loop: Callable[[], bool] = lambda: False
@@ -81,6 +82,7 @@ class ScriptTraining:
         SAVED.training_ended()
         READERS.training_ended()
         AROUND_TRAINING.clear()
+        WAITING_OPTIMIZERS.clear()
         TRAINING_LOOPS.clear()
         self._expect_next()
 

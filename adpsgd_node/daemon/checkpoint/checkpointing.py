@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Self
 
 from adpsgd_node.checkpoint.from_model import FinishedModel, checkpoint_from_model
 from adpsgd_node.checkpoint.lease import Lease
@@ -91,14 +92,15 @@ class Checkpointing:
         self._problem = ""
         """Why the last checkpoint could not be written; empty if it was."""
 
-    def open(self, now: float, on_lost: Callable[[], object] = lambda: None) -> None:
+    def open(self, now: float, on_lost: Callable[[], object] = lambda: None, within: Self | None = None) -> None:
         """Take the leases of the node's folders, and find its checkpoints. Raises `ConfigError` if that fails.
 
         on_lost: is called, from any thread, when another node is found to have taken one of the folders.
+        within: for a later training, that of the first one, whose leases hold for all.
         """
         _, *further = leased_folders(self._output, self._config.checkpoints)
-        self._further_leases = [claim_folder(folder, on_lost) for folder in further]
-        for path in self._store.open(on_lost):
+        self._further_leases = [claim_folder(folder, on_lost) for folder in further if within is None]
+        for path in self._store.open(on_lost, None if within is None else within._store):
             self._log.info(
                 "no action needed: removed an incomplete checkpoint, which this node was writing when it last ended. "
                 "Older checkpoints are kept",

@@ -31,12 +31,11 @@ class DataCheck:
         self._data.script_joins(own, is_allowed=self._is_allowed)
 
     async def took_model(self, origin: Origin) -> None:
-        """Take the sums that belong to the node's first parameters. Raises `DataMismatchError`."""
+        """Take the sums that belong to the node's first parameters; `store` writes them. Raises `DataMismatchError`."""
         if origin.donor is not None:
             self._data.took_model_of_peer()
         else:
             self._data.continues_own_model(NO_SUMS if origin == Origin() else await in_thread(self._read))
-        await self._store()
 
     async def script_restarted(self) -> None:
         """Raise `DataMismatchError` if a script differs from the one that has trained the model in memory."""
@@ -52,7 +51,7 @@ class DataCheck:
         if not self._is_allowed:
             self._node.session.samples.compare_data(sums)
         if sums.varies and self._data.note_variation():
-            self._node.tasks.start("store the data's sums", self._store())
+            self._node.tasks.start("store the data's sums", self.store())
 
     def _read(self) -> DataSums:
         try:
@@ -61,7 +60,8 @@ class DataCheck:
             EventLog("run").warning("cannot check whether the data has changed since the previous start", why=error)
             return NO_SUMS
 
-    async def _store(self) -> None:
+    async def store(self) -> None:
+        """Write the sums of the run's data."""
         async with self._writing:
             with contextlib.suppress(OSError):  # the first checkpoint reports a folder that cannot be written
                 await in_thread(lambda: write_data_sums(self._node.checkpointing.folder, self._data.of_run))

@@ -308,6 +308,8 @@ class TrainerHost:
         )
         node.enter(Phase.TRAINING)
         node.refresh()
+        # Not earlier: a peer that asks between this node's decision and its model would start the run, too.
+        await self._data_check.store()
         await self._announce(origin)
         donor = origin.donor.name if origin.donor else ""
         restore = await self._trainer_part(model_buffer)

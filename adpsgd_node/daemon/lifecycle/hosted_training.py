@@ -38,8 +38,6 @@ class Process:
     """Whether everyone who can connect may change the model."""
     fault: Callable[[str, BaseException], None]
     """Is called if a background task fails."""
-    leave_folder: Callable[[], None]
-    """Is called when another node has taken a folder."""
 
 
 class HostedTraining:

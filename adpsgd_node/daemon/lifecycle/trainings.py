@@ -258,9 +258,8 @@ class Trainings:
             first=first,
             number=number,
         )
-        loop = asyncio.get_running_loop()
         try:
-            node.checkpointing.open(loop.time(), on_lost=lambda: loop.call_soon_threadsafe(process.leave_folder))
+            node.checkpointing.open(asyncio.get_running_loop().time(), within=first.checkpointing)
             await node.run_store.open()
         except BaseException:
             node.checkpointing.close()

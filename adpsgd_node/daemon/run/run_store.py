@@ -581,6 +581,7 @@ class RunStore:
         """Count the run as complete, although its scripts have ended before its target. `finish` records that."""
         if not self.target_reached:
             self.end_here()
+        self._compared = (self._run.state.target, self._run.wanted)  # this change needs no line in the log
         self.reach()
         self.ended_early = False
         self._record = replace(self._record, open_revision=None)

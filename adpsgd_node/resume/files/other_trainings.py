@@ -18,6 +18,7 @@ from adpsgd_node.resume.files.aside_file import copy_durably
 from adpsgd_node.resume.files.journal import keep_beside
 from adpsgd_node.resume.files.model_files import is_model
 from adpsgd_node.resume.files.written_files import files_of_training
+from adpsgd_node.resume.training_folders import TRAINING_FILE
 from adpsgd_node.system.file_sync import sync_folder
 
 VERSIONS_FOLDER = "model-versions"
@@ -35,6 +36,8 @@ class OtherTrainings:
         self.of_earlier = set[str]().union(*(self._files[folder] for folder in folders[:at]))
         self._later = folders[at + 1 :]
         self.of_later = set[str]().union(*(self._files[folder] for folder in self._later))
+        self.has_later = any((folder / TRAINING_FILE).exists() for folder in self._later)
+        """Whether an earlier start has joined with a later training."""
         self._unchanged = self.of_earlier - files_of_training(own) if self.of_earlier else set()
         """The files of earlier trainings that this one has never written."""
 

@@ -156,7 +156,7 @@ class FrozenSaver:
         samples = take_samples(current_tensors(self._compared).items(), self._parts)
         return tuple(replace(each, rounded=self._converted.get(each.name, each.rounded)) for each in samples)
 
-    def load_files(self, files: Sequence[str], *, asked_for: bool = False) -> None:
+    def load_files(self, files: Sequence[str], *, asked_for: bool = False, warns: bool = True) -> None:
         """Load the run's values into the model, from files that this node wrote earlier or that a peer sent.
 
         A file that differs from its digest in a checkpoint is skipped, with a warning. Raises `TrainerError` if any
@@ -166,7 +166,7 @@ class FrozenSaver:
         `ModelError` for a value that cannot be converted.
 
         asked_for: whether the script has asked for these values, by `adopt_frozen`. If not, a warning names the frozen
-            parameters whose values were replaced.
+            parameters whose values were replaced, unless `warns` is False.
         """
         paths, damage = intact_frozen([Path(file) for file in files])
         if damage:
@@ -194,7 +194,7 @@ class FrozenSaver:
                 raise TrainerError(
                     f"cannot read the model's frozen parameters from {path}: {error}. {advice}"
                 ) from None
-        if changed and not asked_for:
+        if changed and warns and not asked_for:
             warn(
                 "these frozen parameters have other values in this script than in the run so far: "
                 f"{join_names(changed)}. Training goes on with the values of the run. To train "

@@ -14,7 +14,7 @@ from oracle.exact.way import AGREED, starts_of
 from oracle.judge import Verdict
 from oracle.restarts.training import SHARED_STEPS
 from oracle.spelling import SCRIPT
-from oracle.trainings.plan import TrainingsPlan
+from oracle.trainings.plan import WITHOUT_LENGTH, TrainingsPlan
 from oracle.trainings.script import files
 from oracle.trial import Notes, count_notes
 from safetensors.numpy import load_file
@@ -98,8 +98,12 @@ def _wrong_rows(plan: TrainingsPlan, trial: Trial, number: int) -> Iterator[str]
     visits, due = Counter(row for batch in batches for row in batch["rows"]), plan.steps * BATCH
     last_step = BATCH * (plan.loop == "range")  # a loop that counts its steps finishes before its last one
     rows = _results(trial.nodes["a"], number)[-1]["rows"]
-    if (lacking := sum(max(0, plan.epochs - visits[row]) for row in rows)) > untold + last_step:
+    # A training whose end the source does not show may have rows of a further epoch in place of some of its last one.
+    has_length = plan.form not in WITHOUT_LENGTH or number + 1 == plan.trainings
+    if (lacking := sum(max(0, plan.epochs - (not has_length) - visits[row]) for row in rows)) > untold + last_step:
         yield f"{lacking} visits of its epochs are lacking"
+    if visits.total() < due - last_step - (not has_length) * SHARED_STEPS * BATCH:
+        yield f"the nodes have trained {visits.total()} rows, plain Python {due}"
     if not plan.gain and visits.total() > due + untold + SHARED_STEPS * BATCH:
         yield f"the nodes have trained {visits.total()} rows, plain Python only {due}"
     if plan.event == "none" and len({update.node for update in updates}) == 1:

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from oracle.exact.plan import EVENTS, ExactPlan
 
 FOLDS = ("folds in a loop", "folds by a function", "folds by calls", "unfinished folds")
-STAGES = ("stages", "early optimizers", "a new head", "within the loop", "an added group")
+WITHOUT_LENGTH = ("within the loop", "an added group")
+"""The forms in which only the last stage has a length that the source shows."""
+STAGES = ("stages", "a new head", "early optimizers", *WITHOUT_LENGTH)
 
 
 @dataclass(frozen=True, kw_only=True)
