@@ -455,7 +455,7 @@ class PlainDriver(EpochDriver):
 
     def is_in_loop(self) -> bool:
         """Return whether the script is inside this training's loop, and so may make further steps of it."""
-        if self._loops is None:
+        if self._loops is None or self.has_left_loop:
             return not self._position.steps
         if self._loops.outermost is None:  # no source shows a loop
             return not self.loop.steps.detached

@@ -31,6 +31,7 @@ from adpsgd_node.auto.choice import (
     has_model,
     join_with,
     live_optimizers,
+    parameters_of,
     stepping,
 )
 from adpsgd_node.auto.data.loader_snapshot import script_loader
@@ -206,7 +207,10 @@ class Trainings:
         training, self.present = self.present, None
         self._used |= training.optimizers.own
         if stepping is not None:
-            self._needed |= {stepping, *(training.optimizers.own if training.is_in_loop() else ())}
+            # The others may go on stepping in the same loop, as in a GAN, unless this one has all their parameters.
+            held = set(map(id, parameters_of(stepping)))
+            others = (one for one in training.optimizers.own if not held.issuperset(map(id, parameters_of(one))))
+            self._needed |= {stepping, *(others if training.is_in_loop() else ())}
         if 0 < training.steps() < LEAST_STEPS:
             self._short.update(training.origins)
         self.own_steps.report()
