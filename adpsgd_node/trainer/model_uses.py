@@ -106,6 +106,8 @@ class ModelUses:
         self._trained_s = 0.0
         """The time outside pauses since the last one that was tried."""
         self._is_first_pause = True
+        self._validated: dict[int, bool] = {}
+        """Whether the script has validated at each position at which it has used its model, or has only saved."""
         self._lone_step = -1
         """The step after which the script has validated without another node, and so keeps its own model."""
         self._announced_step = 0
@@ -140,6 +142,7 @@ class ModelUses:
                 if is_lone_rank and loop.driver.finishes_before_use():
                     return
                 pause = self._pause_at(loop.driver.position())
+                self._validated[pause.position] = not copies or self._validated.get(pause.position, False)
                 if is_lone_rank and not weights and site not in pause.sites:
                     pause.sites.add(site)
                     self._forget_changed_model(pause)
@@ -406,13 +409,18 @@ class ModelUses:
         self._agreement.may_have_dropped |= len(known) >= MAX_KEPT
         end = round_at(position + 1)
         earlier, later = (
-            sorted(one for one in known if one.round < end),
+            sorted(one for one in known if one.round < end and self._may_stand_in(one, position)),
             sorted(one for one in known if one.round >= end),
         )
         for model in (*reversed(earlier), *[_INITIAL] * bool(known), *later):
             if name := self._file_of(model, kept, requests):
                 return model, name
         return None, ""
+
+    def _may_stand_in(self, model: KeptModel, position: int) -> bool:
+        """Return False for a model that the scripts have only saved. It might be a best model that no other has."""
+        kept_at = model.round // ROUNDS_AT_POSITION
+        return kept_at == position or self._validated.get(kept_at, True) or not any(self._validated.values())
 
     def _file_of(self, model: KeptModel, kept: KeptModels, requests: Requests) -> str:
         """Return the name of a file with this model; empty if the node cannot get it."""
