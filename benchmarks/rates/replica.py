@@ -52,6 +52,7 @@ class Replica:
         self.controller.ruled_out = RuledOut.NOTHING if case.outer_momentum else RuledOut.OUTER_MOMENTUM
         self.controller.script_batch = script.batch * script.accumulation
         self.controller.target_samples = script.steps * self.controller.script_batch
+        self.controller.epoch_samples = script.rows
         self.part = self.header.own_part = self.header.accumulation = script.accumulation
         self.done = 0.0
         """The part of the run that the script's schedule has reached."""

@@ -67,6 +67,24 @@ def events() -> Iterator[Cell]:
         yield Cell(title, "no extra samples", replace(case, extra_samples=False))
 
 
+def repeats() -> Iterator[Cell]:
+    """Small data sets that are read in many epochs, judged by the best of ten validations."""
+    clean = replace(EARLY_BEST, problem=Perceptron(128))
+    tuned = replace(FINE_TUNING, rows=320, steps=120, validations=10)
+    scripts = {
+        "noisy targets": EARLY_BEST,
+        "noisy targets, half the rate": replace(EARLY_BEST, learning_rate=0.005),
+        "clean targets": clean,
+        "clean targets, a tenth of the rate": replace(clean, learning_rate=0.001),
+        "fine-tuning": tuned,
+        "fine-tuning, eight times the rate": replace(tuned, learning_rate=0.008),
+    }
+    for title, script in scripts.items():
+        yield from (Cell(title, str(count), Case(script, (1,) * count)) for count in (2, 3, 4))
+        yield Cell(title, "3, no extra samples", Case(script, (1,) * 3, extra_samples=False))
+        yield Cell(title, "3, no gain", Case(script, (1,) * 3, adascale=False))
+
+
 def gain() -> Iterator[Cell]:
     """Three optimizers at four learning rates, on 2 to 32 replicas."""
     for count, (optimizer, best), times in itertools.product((2, 4, 8, 32), BEST.items(), (0.25, 1, 2, 4)):
@@ -138,7 +156,7 @@ def whole() -> Iterator[Cell]:
 
 
 TABLES: dict[str, Callable[[], Iterator[Cell]]] = {
-    table.__name__: table for table in (tasks, events, gain, rare, interval, divide, plain, whole)
+    table.__name__: table for table in (tasks, events, repeats, gain, rare, interval, divide, plain, whole)
 }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +14,7 @@ from adpsgd_node.core.gain.estimates import Estimates, warmed_up
 from adpsgd_node.core.gain.instability import DOUBLING_STEPS, Stride
 from adpsgd_node.core.gain.interval import Link, Situation, best_interval
 from adpsgd_node.core.gain.participants import LATELY_INTERVALS, Activity, MeanSpeed, Participants, batch_part
+from adpsgd_node.core.gain.repeats import noise_limited
 from adpsgd_node.core.gain.rule import Gain, RuledOut, limited
 from adpsgd_node.core.gain.signal import LEAST_BATCH, GainSignal
 from adpsgd_node.core.gain.vectors import GradientScale, cosine, encoded
@@ -46,6 +48,8 @@ class Controller:
         """The part of the run that is trained; 0 without a target."""
         self.target_samples = 0
         """The samples at which the run ends; 0 without a target."""
+        self.epoch_samples = 0
+        """The samples in an epoch; 0 if they are not known."""
         self.least_weight = 0.0
         """What a sample counts at least, if the run may train only so many extra samples."""
         self.divisor = 1.0
@@ -165,7 +169,19 @@ class Controller:
         """Return the present gain, which also gives the weight of a sample."""
         gain = self._gain_of(self._nodes, self._machines, self.divisor)
         self.estimates.arrival.follow(gain, self._step, self.estimates.interval.steps)
-        return self.estimates.arrival.counted(gain)
+        return self._with_credit(self.estimates.arrival.counted(gain))
+
+    def _with_credit(self, gain: Gain) -> Gain:
+        """Return the gain with a higher weight, as far as noise limits a model that sees its data again and again."""
+        estimates, batch = self.estimates, self._reference_batch
+        is_one_pass = 0 < self.target_samples <= self.epoch_samples + batch
+        is_measured = gain.nodes > 1 and estimates.has_gradients and estimates.like_adam and not self.ruled_out
+        if is_one_pass or not (self.epoch_samples and batch and is_measured) or self.divisor > 1:
+            return gain
+        similarity = estimates.gradient_similarity.value
+        part = noise_limited(estimates.ceiling.reach, similarity, self.epoch_samples / batch) * (1 - gain.outer_part)
+        by_gradients = 1 / (1 + (gain.machines - 1) * similarity)
+        return replace(gain, credit=part * max(0.0, by_gradients - gain.weight))
 
     def steps_with_gain(self, now: float) -> int:
         """Return how many further steps may have the gain, unless this node averages again before.

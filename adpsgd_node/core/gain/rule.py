@@ -87,6 +87,8 @@ class Gain:
     """An outer step applies this part of 1 - b of its buffer. A smaller value gives a longer memory."""
     arriving: float = 1.0
     """The part of the factor that reaches the model at present. It is below 1 while the buffer of smoothing fills."""
+    credit: float = 0.0
+    """What a sample counts beyond the factor's share, as averaging removes noise; see `repeats.py`."""
 
     @classmethod
     def of(
@@ -169,7 +171,8 @@ class Gain:
         The run never advances more slowly than its fastest machine would alone, so a sample counts at least 1/m. That
         is also the weight if the nodes do not average, as they then learn no more than the fastest of them.
         """
-        return min(1.0, max(self.arriving * self.factor / max(self.nodes, self.machines), 1 / self.machines))
+        share = max(self.arriving * self.factor / max(self.nodes, self.machines), 1 / self.machines)
+        return min(1.0, share + self.credit)
 
     @property
     def own_weight(self) -> float:

@@ -63,6 +63,7 @@ class GainMeter:
         if recompute or self._gain is None:
             totals = self._swim.progress.totals()
             self.controller.done = self._run.state.toward_target(totals) / (self._run.target_samples or math.inf)
+            self.controller.epoch_samples = self._run.state.dataset_size
             self.controller.least_weight = least_weight(self._run, totals)
             self._gain = self.controller.gain()
         return self._gain

@@ -87,6 +87,26 @@ def test_rare_exchanges_get_no_gain_from_the_gradients():
     assert 1 < controller.gain().factor < BY_CHANGES
 
 
+def weight_with(rows, target, **options):
+    controller = trained(**options)
+    controller.epoch_samples, controller.target_samples = rows, target
+    return controller.gain().weight
+
+
+def test_long_noisy_steps_on_a_small_data_set_get_few_extra_samples():
+    assert weight_with(320, 3200, reach=0.1) == pytest.approx(BY_GRADIENTS / 2, abs=0.02)
+
+
+@pytest.mark.parametrize(
+    ("rows", "target", "options"),
+    [(320, 320, {}), (3200, 32000, {}), (320, 3200, {"reach": 0.009}), (320, 3200, {"like_adam": False})],
+    ids=["one pass", "a large data set", "short steps", "SGD"],
+)
+def test_other_runs_keep_their_extra_samples(rows, target, options):
+    options = {"reach": 0.1, **options}
+    assert weight_with(rows, target, **options) == weight_with(0, target, **options)
+
+
 def test_a_node_makes_up_for_peers_that_average_without_a_step():
     nodes, progress = [NodeId(name, 1) for name in "abcd"], ProgressCounter()
     controller = Controller(nodes[0], progress)
