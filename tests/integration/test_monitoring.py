@@ -15,7 +15,7 @@ from support.prometheus import Prometheus, needs, panels, prometheus, selectors
 
 pytestmark = [pytest.mark.slow, needs("prometheus")]
 
-OPTIONS = ["--epochs=100000", "--checkpoint-interval=5", "--max-slowdown=100"]
+OPTIONS = ["--epochs=100000", "--checkpoint-interval=5", "--adascale", "--max-slowdown=100"]
 """The last: nodes exchange on a busy machine, too."""
 SCRIPT = trainer("--steps-per-s=20")
 PATIENCE_S = 60.0
@@ -43,6 +43,7 @@ async def watched_run(nodes: Nodes, server: Prometheus) -> list[NodeProcess]:
 async def test_every_expression_finds_its_metrics_in_a_run_that_is_well(nodes: Nodes, server: Prometheus) -> None:
     await watched_run(nodes, server)
     await server.until("count(adpsgd_checkpoint_timestamp_seconds > 0) == 3", PATIENCE_S)
+    await server.until("count(adpsgd_clock_speed_up > 0) == 3", PATIENCE_S)
     rules = await server.rules()
     expressions = panels() + [(rule["name"], rule["query"]) for rule in rules]
     assert len(rules) > 10
