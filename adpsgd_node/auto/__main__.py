@@ -146,6 +146,8 @@ def _end(error: BaseException | None) -> None:
         WATCHED.script_succeeded()
     never_trained = children.is_watching()
     try:
+        if succeeded and never_trained and not is_repeated():
+            children.await_first_step()
         if not isinstance(error, ConfigError):  # else the child's refusal may be this very error
             children.raise_if_refused()
     finally:

@@ -15,6 +15,7 @@ import contextlib
 import os
 import signal
 import sys
+import time
 from types import ModuleType
 from typing import Any
 
@@ -31,6 +32,8 @@ Processes ignore this signal by default, so it does not harm a program that has 
 """
 MAX_REPORT_LENGTH = 4096
 """Most characters of a report that are read."""
+FIRST_STEP_S = 60.0
+"""How long a script that has ended waits for its children's first step. The idle workers of a pool never make one."""
 
 _script_pid = 0
 """Id of the process in which `--auto` runs the script; 0 in a new interpreter that the script has started."""
@@ -80,6 +83,15 @@ def raise_if_refused() -> None:
         with contextlib.suppress(FileNotFoundError), open(_report, encoding="utf-8", errors="replace") as file:
             if refusal := file.readline(MAX_REPORT_LENGTH).strip():
                 raise ConfigError(refusal)
+
+
+def await_first_step() -> None:
+    """Wait for the children that the script has left running. At its exit, Python would let these train unwatched."""
+    if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
+        deadline = time.monotonic() + FIRST_STEP_S
+        for child in multiprocessing.active_children():
+            if not child.daemon:
+                child.join(max(0.0, deadline - time.monotonic()))
 
 
 def is_watching() -> bool:

@@ -64,8 +64,9 @@ def run(folder: Path, statements: str) -> subprocess.CompletedProcess[str]:
         ("os.execv(sys.executable, [sys.executable, 'job.py'])", "/job.py ...`"),
         ("multiprocessing.get_context('spawn').Process(target=train).start(); time.sleep(200)", "function directly"),
         ("multiprocessing.get_context('fork').Process(target=train).start(); time.sleep(200)", "function directly"),
+        ("multiprocessing.get_context('spawn').Process(target=train).start(); children.await_first_step()", "directly"),
     ],
-    ids=["subprocess", "module", "exec", "spawn", "fork"],
+    ids=["subprocess", "module", "exec", "spawn", "fork", "left running"],
 )
 def test_the_script_ends_with_advice_even_if_it_ignores_its_child(tmp_path: Path, statements: str, advice: str) -> None:
     done = run(tmp_path, statements)
