@@ -33,12 +33,12 @@ def step(inputs):
 """
 UNFREEZES = """
 model[:2].requires_grad_(False)
-optimizer = torch.optim.Adam(model[2].parameters(), 0.001)
+optimizer = torch.optim.Adam(model.parameters(), 0.001)
 for epoch in range(4):
     if epoch == 2:
         if not os.path.exists(f"{folder}/frozen.pt"):
             torch.save(model.state_dict(), f"{folder}/frozen.pt")
-        optimizer.add_param_group({"params": model[1].requires_grad_(True).parameters()})
+        model[1].requires_grad_(True)
         print("unfrozen", flush=True)
         while not os.path.exists(f"{folder}/go"):
             time.sleep(0.01)
