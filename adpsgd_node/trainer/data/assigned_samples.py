@@ -109,7 +109,7 @@ class AssignedSamples(Positions):
         """Whether the daemon assigns this node's samples."""
         return self._assigned.supply
 
-    def want(self, size: int, batch: int, group: int = 1) -> None:
+    def want(self, size: int, batch: int, group: int = 1, is_late: Callable[[], bool] = lambda: False) -> None:
         """Ask the daemon for positions.
 
         The first call that asks for any completes this node's joining: it waits up to `JOINING_S` until the daemon has
@@ -118,6 +118,7 @@ class AssignedSamples(Positions):
         size: the positions in an epoch.
         batch: the positions in a step; 0 means that this node wants no positions for the time being.
         group: the number of consecutive positions that must stay on one node; see `Order.group`.
+        is_late: see `await_others`.
         """
         if self._wanted == (size, batch):
             return
@@ -127,7 +128,9 @@ class AssignedSamples(Positions):
         if batch and not self._joined:
             self._joined, began = True, time.monotonic()
             while self.supply in (Supply.OPEN, Supply.FLOWING) and self._assigned.range(0) is None:
-                if self._ended() or time.monotonic() - began > JOINING_S:
+                if is_late():
+                    self._joined, self._wanted = False, (0, 0)  # the next call waits instead
+                if not self._joined or self._ended() or time.monotonic() - began > JOINING_S:
                     break
                 self._pause(began)
 
@@ -143,7 +146,7 @@ class AssignedSamples(Positions):
             self._next_early = range(*free.spans[0]) if free else range(0)
         return self._next_early.start if self._next_early else None
 
-    def await_others(self) -> bool:
+    def await_others(self, is_late: Callable[[], bool] = lambda: False) -> bool:
         """Return whether there is a next position; wait if the run has none left for this node.
 
         In that case, other nodes hold all remaining positions, and this node gets more only if one of them is slow or
@@ -152,6 +155,8 @@ class AssignedSamples(Positions):
         The exception is a loader that has read ahead, and holds batches that no step has used. The run cannot end
         before these batches are trained. So the wait ends early, which makes the loader hand them to the loop, once the
         other nodes have about as few samples left, or the run has stood still for `STANDSTILL_S`.
+
+        is_late: returns whether the script has no more use for a position, which also ends the wait.
         """
         self._read_table()
         if self._spans or self.first() is not None:
@@ -163,7 +168,7 @@ class AssignedSamples(Positions):
             now = time.monotonic()
             if left != (left := self._left_for_each()):
                 moved = now
-            if self.supply is not Supply.FLOWING or self._ended():
+            if self.supply is not Supply.FLOWING or self._ended() or is_late():
                 return False
             # The run's counters lack the last steps of a killed node, whose samples may still be known as trained.
             nearly_over = now - began > HANDOVER_S and min(left, self._assigned.untrained or left) <= 2 * held

@@ -190,7 +190,8 @@ class Drawing:
         this, assigned = self.this, self._source.assigned
         step_batches = self._passes.part or self._passes.step_batches or 1
         assert assigned is not None, "this is rank 0"
-        assigned.want(order.size, order.batch * step_batches, order.group)  # the first call may wait for seconds
+        # The first call may wait for seconds.
+        assigned.want(order.size, order.batch * step_batches, order.group, self._is_overtaken)
         if not number and self._passes.is_skipped(this, self._source.run()):  # the run has gone on during that wait
             return self._pad(order, Kind.NO_OP)
         last = this.batches[-1] if this.batches else None
@@ -202,7 +203,7 @@ class Drawing:
             # A no-op step has put its batch back, so the queue does not go on with the repeats of the last batch.
             # The repeats are yielded as padding, and are counted when the queue reaches them.
             return Batch(Kind.PADDING, order.cut(Positions([due])))
-        while assigned.await_others():  # waits at the run's end, while other nodes hold all that is left
+        while assigned.await_others(self._is_overtaken):  # waits while other nodes hold all that is left
             if order.skips and (self._skip(order, assigned) or self._skip_broken_group(order, assigned)):
                 continue
             batch = Batch(Kind.ASSIGNED, order.cut(assigned))
@@ -221,6 +222,12 @@ class Drawing:
         # No sample is left. Complete a step of several batches that has begun, or an evaluation; else end the pass.
         goes_on = self._passes.is_within_step(this, number) or self._passes.only_reads(this, number)
         return self._pad(order, max(Kind.PADDING, last.kind)) if goes_on else None
+
+    def _is_overtaken(self) -> bool:
+        """Return whether other nodes have trained this pass's epoch, and may wait for this script at its validation."""
+        passes, shape = self._passes, self.this.shape
+        has_end = not passes.ends_passes and shape is not None and not shape.endless
+        return has_end and self._source.run().progress >= passes.end_of(self.this)
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.

@@ -211,3 +211,9 @@ def test_a_batch_that_is_trained_out_of_order_is_listed_until_the_count_gets_to_
     assert (assigned.trained, assigned.trained_early) == (0, Ranges(((8, 16),)))
     samples.use([samples.take(8)])
     assert assigned.trained == 16
+
+
+def test_a_script_that_the_run_has_overtaken_stops_waiting_for_samples() -> None:
+    answers = iter([False, False, True])
+    assert not AssignedSamples(table(then=Supply.FLOWING)).await_others(lambda: next(answers))
+    assert list(answers) == []
