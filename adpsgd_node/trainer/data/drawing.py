@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from adpsgd_node.core.assignment.ranges import Ranges
+from adpsgd_node.core.loop.pace import ALLOWED_LEAD
 from adpsgd_node.core.loop.passes import Batch, Kind, Pass, Passes, Run
 from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.model_buffer.header import DataParallelRank
@@ -226,8 +227,12 @@ class Drawing:
     def _is_overtaken(self) -> bool:
         """Return whether other nodes have trained this pass's epoch, and may wait for this script at its validation."""
         passes, shape = self._passes, self.this.shape
-        has_end = not passes.ends_passes and shape is not None and not shape.endless
-        return has_end and self._source.run().progress >= passes.end_of(self.this)
+        if passes.ends_passes or shape is None or shape.endless:
+            return False
+        run, end = self._source.run(), passes.end_of(self.this)
+        # A script that divides its steps comes to the epoch's end a little before the run does.
+        may_lead = self.this.trains and passes.part and end < run.target
+        return run.progress + (ALLOWED_LEAD * passes.step_batches * shape.batch if may_lead else 0) >= end
 
     def _for_reading(self, order: Order, assigned: AssignedSamples, last: Batch) -> Batch | None:
         """Draw a batch for a pass that has had no backward pass so far, and so is probably an evaluation.
