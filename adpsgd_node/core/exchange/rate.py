@@ -41,6 +41,8 @@ LONGEST_WHOLE_S = 3600.0
 """Hard limit: values that were averaged over a longer time are too stale to be of use."""
 
 MAX_DOUBLINGS = 8
+LEAST_LINK_PART = 0.1
+"""So much of a throttled exchange's time counts for the link at least, as earlier chunks may travel meanwhile."""
 
 SLOW_BYTES_PER_S = 10e6
 """A slower peer counts as slow. If such a link is full, TCP waits ever longer before it repeats lost data."""
@@ -132,12 +134,16 @@ class PeerRate:
         self._round_trip_s = min(self._round_trip_s, seconds)
         self.accepts_at_once = seconds <= self._round_trip_s + AT_ONCE_S
 
-    def completed(self, count: int, seconds: float) -> None:
-        """Record a complete exchange of `count` bytes in each direction."""
+    def completed(self, count: int, seconds: float, throttled_s: float = 0.0) -> None:
+        """Record a complete exchange of `count` bytes in each direction.
+
+        throttled_s: the part of its time in which it has left the processors to the script, and so the link unused.
+        """
         self._doublings = 0
         if count > 0:
             self._seconds_per_byte.add(seconds / count)
-            self.best_bytes_per_s = max(self.best_bytes_per_s, count / seconds if seconds else math.inf)
+            link_s = max(seconds - throttled_s, LEAST_LINK_PART * seconds)
+            self.best_bytes_per_s = max(self.best_bytes_per_s, count / link_s if link_s else math.inf)
 
     def timed_out(self) -> None:
         """Record a missed deadline: the next ones are twice as long."""

@@ -181,7 +181,7 @@ class Conversation(ABC):
             self._take(StreamBroke(self._pace.deadline_missed()))
         end = self.end
         if end.outcome is Outcome.COMPLETE:
-            self._pace.completed(self.bytes_received)
+            self._pace.completed(self.bytes_received, self._turn_wait_s)
         return end
 
     async def _receive(self) -> None:

@@ -91,9 +91,9 @@ class ExchangeDeadlines:
         """Record that the peer's `Accept` has come, which has taken a round trip."""
         self._rate.accepted(self._time() - self._started)
 
-    def completed(self, count: int) -> None:
+    def completed(self, count: int, throttled_s: float = 0.0) -> None:
         """Record a complete exchange. `count`: bytes received, which codecs and partial exchanges reduce."""
-        self._rate.completed(count, self._time() - self._started)
+        self._rate.completed(count, self._time() - self._started, throttled_s)
 
     def deadline_missed(self) -> str:
         """Record that a deadline has passed; return which one, for the log."""

@@ -55,7 +55,7 @@ class Requests:
         self._tried_at_step = header.step
         self._listed: tuple[float, list[KeptModel]] = -math.inf, []
         """When the peers were last asked for their kept models, and their answer."""
-        self._has_explained = False
+        self._has_explained = self._has_lacked_bytes = False
         self._began = time.monotonic()
         """When the present wait has begun."""
         self._others_s: float | None = None
@@ -201,7 +201,9 @@ class Requests:
         if not self._ask(Stage.ESTIMATE, min(ANSWER_S, budget.credit_s)) or table.refusal == Refusal.NOT_NOW:
             return None
         if table.refusal == Refusal.BYTES:
-            self._spacing.widen(for_good=True)
+            # A late script has had only a few real steps before its first validation.
+            self._spacing.widen(for_good=self._has_lacked_bytes)
+            self._has_lacked_bytes = True
             self._explain("more would take over half of the bytes that this node may send")
         elif (allowance := budget.allow(table.link_s, rounds_left)) is not None:
             return allowance

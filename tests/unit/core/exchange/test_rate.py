@@ -138,3 +138,10 @@ def test_a_peer_is_slow_only_once_that_is_known() -> None:
     assert not PeerRate().slow
     assert not _measured(11e6).slow
     assert _measured(5e6).slow
+
+
+@pytest.mark.parametrize(("throttled_s", "bytes_per_s"), [(0.0, 2e6), (8.0, 10e6), (10.0, 20e6)])
+def test_the_speed_of_a_link_leaves_out_the_waits_for_the_processors(throttled_s: float, bytes_per_s: float) -> None:
+    rate = PeerRate()
+    rate.completed(20_000_000, 10.0, throttled_s)
+    assert rate.best_bytes_per_s == pytest.approx(bytes_per_s)
