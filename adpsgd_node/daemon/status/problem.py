@@ -8,18 +8,21 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
-from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.problem_advice import remedy
-from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
-from adpsgd_node.daemon.status.hang_detector import HangDetector
-from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.telemetry.node_state import Problem
 from adpsgd_node.telemetry.node_state import Problem as Kind
 from adpsgd_node.text import duration, join_names
 from adpsgd_node.wire.admin import Evidence, Finding, MemberStatus, Status
+
+if TYPE_CHECKING:  # `adpsgd-node status` would take twice as long if it loaded the daemon
+    from adpsgd_node.daemon.node import DaemonNode
+    from adpsgd_node.daemon.status.exchange_watch import ExchangeWatch
+    from adpsgd_node.daemon.status.hang_detector import HangDetector
+    from adpsgd_node.net.credentials import Credentials
 
 TOGETHER_S = 60.0
 """Members that died within this time probably have one cause, and are shown as one problem."""

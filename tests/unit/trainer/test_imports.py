@@ -34,3 +34,8 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 @pytest.mark.slow
 def test_a_daemon_loads_cryptography_only_for_a_key() -> None:
     assert not loaded_by("import adpsgd_node.daemon.app") & {"cryptography", "dns", "torch"}
+
+
+def test_the_command_status_does_not_load_the_daemon() -> None:
+    code = "import sys, adpsgd_cli.node.status; sys.exit('adpsgd_node.daemon.node' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
