@@ -16,7 +16,7 @@ from pathlib import Path
 from adpsgd_cli.demo.cluster import HOST, free_ports
 from adpsgd_node.config import child_environment
 
-__all__ = ["BenchmarkNode", "Cluster"]
+__all__ = ["BenchmarkNode", "Cluster", "start_node", "steps_file", "time_command"]
 
 SCRIPT = Path(__file__).with_name("timed_steps.py")
 STOP_LIMIT_S = 10.0
@@ -64,6 +64,34 @@ class BenchmarkNode:
         self.daemon.wait(STOP_LIMIT_S)
 
 
+def steps_file(folder: Path, number: int) -> Path:
+    return folder / f"node-{number}.steps"
+
+
+def start_node(folder: Path, number: int, address: str, http: str, words: Sequence[str]) -> BenchmarkNode:
+    """Start a node. words: its further options, and the command line of a script that writes to `steps_file`."""
+    name = f"node-{number}"
+    flags = [f"--name={name}", "--run=bench", f"--listen={address}", f"--http={http}"]
+    flags += [f"--output={folder / name}", "--membership=local"]
+    with (output := folder / f"{name}.log").open("wb") as file:
+        daemon = subprocess.Popen(
+            [sys.executable, "-m", "adpsgd_cli", "up", *flags, *words],
+            env=child_environment(overrides={"XDG_RUNTIME_DIR": str(folder)}),
+            stdin=subprocess.DEVNULL,
+            stdout=file,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    return BenchmarkNode(name, daemon, address, http, steps_file(folder, number), output)
+
+
+def time_command(folder: Path, *words: str) -> float:
+    """Run a command of `adpsgd-node` for the nodes of a folder; return the seconds that it took."""
+    began, variables = time.monotonic(), child_environment(overrides={"XDG_RUNTIME_DIR": str(folder)})
+    subprocess.run([sys.executable, "-m", "adpsgd_cli", *words], env=variables, check=True, stdout=subprocess.DEVNULL)
+    return time.monotonic() - began
+
+
 class Cluster:
     """A run of several nodes, each with a trainer that logs its steps; a context manager."""
 
@@ -83,23 +111,9 @@ class Cluster:
         addresses = [f"{HOST}:{port}" for port in ports[:nodes]]
         for number in range(nodes):
             seeds = ",".join(address for address in addresses[:2] if address != addresses[number])
-            log = folder / f"node-{number}.steps"
-            http = f"{HOST}:{ports[nodes + number]}"
-            flags = [f"--name=node-{number}", "--run=bench", f"--listen={addresses[number]}", f"--http={http}"]
-            flags += [f"--seeds={seeds}", f"--output={folder / f'node-{number}'}", "--membership=local"]
-            script = [str(SCRIPT), f"--log={log}", f"--step-ms={step_ms}", f"--width={width}"]
-            script += script_options
-            output = folder / f"node-{number}.log"
-            with output.open("wb") as file:
-                daemon = subprocess.Popen(
-                    [sys.executable, "-m", "adpsgd_cli", "up", *flags, *options, *script],
-                    env=child_environment(overrides={"XDG_RUNTIME_DIR": str(folder)}),
-                    stdin=subprocess.DEVNULL,
-                    stdout=file,
-                    stderr=subprocess.STDOUT,
-                    start_new_session=True,
-                )
-            self.nodes.append(BenchmarkNode(f"node-{number}", daemon, addresses[number], http, log, output))
+            script = [str(SCRIPT), f"--log={steps_file(folder, number)}", f"--step-ms={step_ms}", f"--width={width}"]
+            words = [f"--seeds={seeds}", *options, *script, *script_options]
+            self.nodes.append(start_node(folder, number, addresses[number], f"{HOST}:{ports[nodes + number]}", words))
 
     def __enter__(self) -> Cluster:
         return self

@@ -11,15 +11,12 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
-import subprocess
-import sys
 import tempfile
 import threading
 import time
 from pathlib import Path
 
-from cluster import Cluster
+from cluster import Cluster, time_command
 from memory import proportional_bytes
 
 LIMIT_S = 300.0
@@ -52,9 +49,9 @@ def measure(width: int) -> dict[str, float]:
             while node.exchanges() < EXCHANGES:
                 time.sleep(0.25)  # between two looks
             exchange_s = node.metric("adpsgd_exchange_seconds_sum") / node.metric("adpsgd_exchange_seconds_count")
-            checkpoint_s = run_command(folder, "checkpoint")
+            checkpoint_s = time_command(folder, "checkpoint", node.name, "--run=bench")
             began = time.monotonic()
-            run_command(folder, "set", "--samples=1")
+            time_command(folder, "set", node.name, "--run=bench", "--samples=1")
             for each in cluster.nodes:
                 assert each.daemon.wait(LIMIT_S) == 0, each.last_lines()
             return {
@@ -88,14 +85,6 @@ class Memory:
                 self._most = max(self._most, sum(map(proportional_bytes, self.pids)))
             except RuntimeError:  # one has ended, and the others are about to
                 return
-
-
-def run_command(folder: Path, command_name: str, *options: str) -> float:
-    """Run a command of `adpsgd-node` for the first node; return the seconds that it took."""
-    began = time.monotonic()
-    command = [sys.executable, "-m", "adpsgd_cli", command_name, "node-0", "--run=bench", *options]
-    subprocess.run(command, env={**os.environ, "XDG_RUNTIME_DIR": str(folder)}, check=True, stdout=subprocess.DEVNULL)
-    return time.monotonic() - began
 
 
 if __name__ == "__main__":

@@ -411,6 +411,12 @@ def sizes(result: Result) -> str:
     return markdown(head, rows)
 
 
+def features(result: Result) -> str:
+    models = result["models"]
+    rows = ([name, *(f"{model[name]:.2f}" for model in models.values())] for name in next(iter(models.values())))
+    return markdown(["seconds", *(f"{size} million parameters" for size in models)], rows)
+
+
 def memory(result: Result) -> str:
     rows = [[model, f"{run['training']:.1f}", f"{run['checkpoint']:.1f}"] for model, run in result["models"].items()]
     return markdown(["bytes per parameter", "in training", "while a checkpoint is written"], rows)
@@ -548,6 +554,7 @@ PARTS = {
         busy,
     ),
     "sizes": Part("A run by the model's size", "python benchmarks/sizes.py --millions 1,50,200", "--millions 1", sizes),
+    "features": Part("From command to exit", "python benchmarks/features.py", "--millions 0.1", features),
     "memory": Part(
         "Memory", "PYTHONPATH=tests python benchmarks/memory.py", "--widths 512 1024 --models cpu:float32", memory
     ),
