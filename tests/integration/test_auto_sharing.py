@@ -89,7 +89,7 @@ async def test_nodes_that_train_on_the_whole_data_in_each_step_stop(nodes: Nodes
 
 
 async def test_nodes_that_step_outside_their_passes_on_other_batches_only_warn(nodes: Nodes) -> None:
-    code = "for batch in loader: step(batch)\nfor batch in [[torch.randn(16, 8)] for _ in range(100)]: step(batch)"
+    code = "for batch in loader: step(batch)\nfor _ in range(100): step([torch.randn(16, 8)])"
     for node in await two_nodes(nodes, code):
         assert await node.ended() == 0, node.text()
         assert any("from no pass" in warning for warning in node.script_warnings()), node.text()
