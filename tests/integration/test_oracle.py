@@ -87,6 +87,7 @@ HARD_SEEDS_WITH_HABITS = {
     "a resume in the last epoch of a loop over phases": 7075,
     "remaining rows that are as many as those of the noise": 7155,
     "a second stop, after a save in the replay": 7094,
+    "a replay whose epochs have one step each": 11034,
     "an item of an array that the script computes from too early an epoch": 8162,
 }
 HARD_HABITS = {

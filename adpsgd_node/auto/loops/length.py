@@ -51,10 +51,10 @@ class LoopLength:
         self.place = stack.epoch_loop(self.depth).place if stack.loops else ""
         """File and line of the loop over epochs, or else of the outermost loop; empty if no source shows a loop."""
         self._ranges: dict[ast.AST, range | None] = {}
-        self.steps_read = 0
-        """The steps in which a counter was searched for."""
+        self.steps_read = self._last_step = 0
+        """The steps in which a counter was searched for, and the last of them."""
         self._by_steps: dict[Hashable, list[int]] = {}
-        """The values of each count in the steps that were searched."""
+        """The values of each count in the last successive steps that were searched."""
         self._counter: tuple[Hashable, int] | None = None
         """The key of the counter of steps, and its growth in a step."""
         self._by_passes: dict[Hashable, tuple[int, int, int | None]] = {}
@@ -69,7 +69,9 @@ class LoopLength:
         """Return the counter of steps, once one has shown. steps: the script's so far, with the present one."""
         counts = list(counts_in(stack, self._ranges))
         if self.searches:
-            self.steps_read += 1
+            if steps > self._last_step + 1:  # a replay may cut each epoch short, whose index then grows like a counter
+                self._by_steps.clear()
+            self.steps_read, self._last_step = self.steps_read + 1, steps
             found = [
                 (counter.steps_left, index, growth)
                 for index, count in enumerate(counts)
