@@ -8,7 +8,8 @@ import machine
 
 RESULT = """
 middle = times[len(times) // 10 : len(times) * 9 // 10]
-result = dict(steps=len(times), steps_per_s=(len(middle) - 1) / (middle[-1] - middle[0]), began=times[0], ended=ended)
+steps = int(next(iter(optimizer.state.values()))["step"])  # without the dry ones
+result = dict(steps=steps, steps_per_s=(len(middle) - 1) / (middle[-1] - middle[0]), began=times[0], ended=ended)
 with torch.no_grad():
     result["loss"] = nn.functional.mse_loss(model(test_points), test_values).item()
 result["parameters"] = sum(parameter.numel() for parameter in model.parameters())

@@ -89,7 +89,8 @@ def train(model: nn.Module, loader: DataLoader[tuple[Tensor, ...]], epochs: int,
             times.append(time.time())
     middle = times[len(times) // 10 : len(times) * 9 // 10]
     speed = (len(middle) - 1) / (middle[-1] - middle[0])
-    return {"steps": len(times), "steps_per_s": speed, "began": times[0], "ended": time.time()}
+    real_steps = int(next(iter(optimizer.state.values()))["step"])
+    return {"steps": real_steps, "steps_per_s": speed, "began": times[0], "ended": time.time()}
 
 
 def write_result(model: nn.Module, held_out: TensorDataset, timing: dict[str, float]) -> None:
