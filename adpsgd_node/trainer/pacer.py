@@ -14,6 +14,7 @@ LONG_CATCH_UP = 1000
 """Dry steps in a row that take so long that other nodes might wait for this node's samples."""
 
 _TURNS = tuple(Turn)
+_TURN_COUNT = len(_TURNS)
 
 
 class Pacer:
@@ -67,9 +68,9 @@ class Pacer:
             if not (loop.steps.made or can_repeat) and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
                 return Turn.IDLE
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
-            return is_far * len(_TURNS) + choose_turn(behind, nodes, draw, can_repeat=can_repeat)
+            return is_far * _TURN_COUNT + choose_turn(behind, nodes, draw, can_repeat=can_repeat)
 
-        is_far, number = divmod(loop.on_all_ranks(choose), len(_TURNS))  # one message has both for the other ranks
+        is_far, number = divmod(loop.on_all_ranks(choose), _TURN_COUNT)  # one message has both for the other ranks
         turn = _TURNS[number]
         loop.has_fallen_behind = turn is not Turn.REAL and (loop.has_fallen_behind or bool(is_far))
         self.remembers = turn is not Turn.REAL or loop.nodes() > 1

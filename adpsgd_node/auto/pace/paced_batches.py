@@ -198,7 +198,7 @@ class PacedBatches(Batches):
             this.samples += shape.batch
         else:
             size = shape.size - this.left_out
-            is_even = abs(this.length * shape.batch - size) < shape.batch  # else the batches differ in size
+            is_even = -shape.batch < this.length * shape.batch - size < shape.batch  # else the batches differ in size
             this.samples = min(size, this.handed * shape.batch if is_even else this.handed * size // this.length)
 
     def _is_complete(self, this: ScriptPass) -> bool:

@@ -45,8 +45,16 @@ _waiting_lines: set[tuple[CodeType, int]] = set()
 """Where the script has stood still for `PATIENCE_S`. A script that waits there in every epoch loses that time once."""
 _trainers: dict[int, None] = {}
 """The ids of the threads that have called `note_training`, in the order of their first calls."""
-_thread = threading.local()
-"""Has the attribute `trains` in a thread that has called `note_training`, and `is_polled` if its queue is polled."""
+
+
+class _ThreadFacts(threading.local):
+    trains = False
+    """Whether the thread has called `note_training`."""
+    is_polled = False
+    """Whether the script polls the thread's queue."""
+
+
+_thread = _ThreadFacts()
 
 
 def note_training() -> None:
@@ -57,7 +65,7 @@ def note_training() -> None:
 
 def trains() -> bool:
     """Return whether this thread takes its own batches."""
-    return hasattr(_thread, "trains") or threading.current_thread() is threading.main_thread()
+    return _thread.trains or threading.current_thread() is threading.main_thread()
 
 
 class Loading:
@@ -103,7 +111,7 @@ class Feed:
 
     def next(self) -> Any:
         """Return the next batch. In a thread that fills a queue, the queue's reader takes that batch."""
-        found = None if hasattr(_thread, "is_polled") else _filling()
+        found = None if _thread.is_polled else _filling()
         with self._lock:
             request, self._ahead = self._ahead or _Request(), None
             self._waiting = request
@@ -135,7 +143,7 @@ class Feed:
                     _thread.is_polled = True
                 elif time.monotonic() > deadline:
                     _is_served.setdefault(code, False)
-                is_unserved = hasattr(_thread, "is_polled") or not _is_served.get(code, True)
+                is_unserved = _thread.is_polled or not _is_served.get(code, True)
                 if is_unserved or _is_joined() or script.stands_still():
                     return
                 if not threading.main_thread().is_alive() and request.claim():
