@@ -70,7 +70,8 @@ class ScriptWatch:
         """
         self._parts.run = run
         dry_patches.install()
-        create, add_group, backward = Optimizer.__init__, Optimizer.add_param_group, torch.autograd.backward
+        create, add_group = Optimizer.__init__, Optimizer.add_param_group
+        backward = dry_patches.unhidden(torch.autograd.backward)
 
         @Patch.OPTIMIZERS.over(Optimizer, "__init__")
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:

@@ -44,6 +44,14 @@ def install() -> None:
     ITERATIONS.watch_losses = _LossFunctions().watch
 
 
+_UNHIDDEN: dict[Callable[..., Any], Callable[..., Any]] = {}
+
+
+def unhidden(patch: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a patch without the wrapper that hides it from torch.compile, for a caller that is hidden itself."""
+    return _UNHIDDEN.get(patch, patch)
+
+
 def _site_of(called: object) -> Site:
     """Return what identifies the call of a patch that has called this function."""
     caller = sys._getframe(2)
@@ -115,13 +123,14 @@ def _patch_compile() -> None:
 def _patch_autograd() -> None:
     backward, grad = torch.autograd.backward, torch.autograd.grad
 
-    @Patch.DRY_BACKWARD.over(torch.autograd, "backward")
-    @disable_dynamo
-    def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
+    def repeats_backward(tensors: Any, *given: Any, **named: Any) -> None:
         if ITERATIONS.is_on:
             ITERATIONS.backward(backward, grad, tensors, *given, **named)
         else:
             backward(tensors, *given, **named)
+
+    went_backward = Patch.DRY_BACKWARD.over(torch.autograd, "backward")(disable_dynamo(repeats_backward))
+    _UNHIDDEN[torch.autograd.backward] = repeats_backward
 
     @Patch.DRY_BACKWARD.over(torch.autograd, "grad")
     @_not_traced
