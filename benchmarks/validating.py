@@ -22,7 +22,7 @@ os.write(times, f"{os.getpid()}\n".encode())
 
 
 def note_step(_gradient: torch.Tensor) -> None:
-    time.sleep(STEP_S)
+    time.sleep(STEP_S)  # simulated compute
     os.write(times, f"{time.monotonic()}\n".encode())
 
 

@@ -19,7 +19,7 @@ def wait(holds: Callable[[], bool], limit_s: float, processes: list[subprocess.P
             return True
         if ended:
             raise RuntimeError(f"a process has ended too soon; its log is in {folder}")
-        time.sleep(0.2)
+        time.sleep(0.2)  # poll, as the conditions are files and metrics of other processes
     return False
 
 

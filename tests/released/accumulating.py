@@ -27,7 +27,7 @@ class Regressor(nn.Module):
     def forward(self, inputs, labels):
         loss = nn.functional.mse_loss(self.net(inputs), labels)
         if loss.requires_grad:
-            loss.register_hook(lambda _: time.sleep(PAUSE_S))
+            loss.register_hook(lambda _: time.sleep(PAUSE_S))  # simulated compute
         return {"loss": loss}
 
 

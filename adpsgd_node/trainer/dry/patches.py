@@ -45,6 +45,7 @@ def install() -> None:
 
 
 _UNHIDDEN: dict[Callable[..., Any], Callable[..., Any]] = {}
+"""What each hidden patch does, without its wrapper. A second such wrapper would add ten calls to each step."""
 
 
 def unhidden(patch: Callable[..., Any]) -> Callable[..., Any]:
