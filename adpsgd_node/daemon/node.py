@@ -496,7 +496,7 @@ class DaemonNode:
                 )
             )
             return
-        self._log.warning(
+        self._log.info(
             "no action needed: other nodes remember a later start of this node, perhaps from before this machine's "
             "clock was set back; this node corrects this by itself, then joins",
             remembered_start=ghost,

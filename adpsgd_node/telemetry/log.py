@@ -4,7 +4,8 @@
     log.warning("declined", peer="node-2", reason="busy")
     # 2026-03-01T12:00:00.123Z WARNING node-1 exchange: declined peer=node-2 reason=busy
 
-A terminal for people gets only warnings, errors and notices, as plain sentences.
+A terminal for people gets only warnings, errors and notices, as plain sentences. A warning says that the result may be
+wrong, or that the user has something to mend. What the node handles by itself is information.
 
 Values may come from peers: control characters are escaped and long values cut, so that no value forges a line.
 """
@@ -32,6 +33,8 @@ MAX_VALUE_LENGTH = 500
 MAX_ONCE_KEYS = 1024
 """Default number of keys that a `OncePer` remembers; beyond it, the least recently used is forgotten."""
 
+RETRY_PATIENCE_S = 60.0
+"""Time for which attempts may fail without a warning. Machines that start together find each other sooner."""
 
 _FOR_PEOPLE = ("why", "cause", "path", "folder")
 """The values that complete a sentence; the others are details for the log."""
@@ -116,6 +119,33 @@ class OncePer:
             return False
         self._last[key] = now
         return True
+
+
+class RetryLog:
+    """Logs the failures of something that the node tries again by itself.
+
+    A failure that passes asks nothing of the user, so it is a notice. It is a warning once all attempts have failed
+    for `RETRY_PATIENCE_S`.
+    """
+
+    def __init__(self, log: EventLog, interval_s: float) -> None:
+        """interval_s: least time between two lines of the same level."""
+        self._log = log
+        self._once = OncePer(interval_s)
+        self._failing_since: float | None = None
+
+    def failed(self, now: float, message: str, /, *, needs_user: bool = False, **fields: object) -> None:
+        """Log a failed attempt. now: in seconds. needs_user: whether the cause is known not to pass by itself."""
+        if self._failing_since is None:
+            self._failing_since = now
+        is_lasting = needs_user or now - self._failing_since >= RETRY_PATIENCE_S
+        if self._once.due(is_lasting, now):
+            level = self._log.warning if is_lasting else self._log.notice
+            level(message, **fields)
+
+    def succeeded(self) -> None:
+        """Note that an attempt has succeeded, so that the next failure counts as a first one."""
+        self._failing_since = None
 
 
 class _Named(logging.Formatter):

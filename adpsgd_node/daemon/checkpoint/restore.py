@@ -310,10 +310,7 @@ class Restorer:
         try:
             return checkpoint.decode_extra(OUTBOUND_FILE, MAX_OUTBOUND_BYTES, decode_outbound) or ()
         except CheckpointError as error:
-            self._log.warning(
-                "cannot read which --outbound-only members a checkpoint names; this node does not wait for them",
-                why=error,
-            )
+            self._warn_of_unread("which --outbound-only members it knew", "this node does not wait for them", error)
             return ()
 
     def counters(self, checkpoint: Checkpoint) -> Manifest:
@@ -322,7 +319,7 @@ class Restorer:
         try:
             return checkpoint.decode_extra(EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, decode) or checkpoint.manifest
         except CheckpointError as error:
-            self._log.warning("cannot read how a checkpoint's samples were weighted; the run ends sooner", why=error)
+            self._warn_of_unread("how its samples were weighted", "the run ends sooner", error)
             return checkpoint.manifest
 
     def trained_samples(self, checkpoint: Checkpoint) -> tuple[int, Ranges]:
@@ -330,8 +327,11 @@ class Restorer:
         try:
             return checkpoint.decode_extra(SAMPLES_FILE, MAX_SAMPLES_BYTES, decode_samples) or (0, EMPTY)
         except CheckpointError as error:
-            self._log.warning("cannot read which samples a checkpoint has trained; this epoch may miss some", why=error)
+            self._warn_of_unread("which samples it has trained", "this epoch may miss some", error)
             return 0, EMPTY
+
+    def _warn_of_unread(self, what: str, effect: str, error: CheckpointError) -> None:
+        self._log.warning(f"cannot read from a checkpoint {what}; {effect}", why=error)
 
     def _warn_of_frozen(self, why: object) -> None:
         self._log.warning(

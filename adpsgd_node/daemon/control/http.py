@@ -278,7 +278,7 @@ class _Complaints(logging.Filter):
         if not isinstance(error, HttpProcessingError):
             return True
         if self._once.due("request", record.created):
-            self._log.warning(
+            self._log.notice(
                 "the port of this node's status page got a request that is not HTTP. If another node cannot join this "
                 "run, correct --seeds of the other node: give the port of this node's --listen, not the port of the "
                 "status page"

@@ -623,7 +623,7 @@ class Reconciler:
             self.set_timer()
             return
         if self._engine.answered(reconcile, outcome) is ReconcileEnd.EVICTED:
-            self._log.warning(
+            self._log.info(
                 f"no action needed: averaging the model with {name} was interrupted, which may have "
                 "changed the models of both nodes slightly; both models can still be used, and training goes on",
                 peer=reconcile.responder,

@@ -145,7 +145,9 @@ class ExchangeStatistics:
                     "node seemed wrong; if this message repeats, lower the learning rate in the script of this node"
                 )
             reason = DeclineReason(decline.reason).name.lower()
-            self._log.warning(what, reason=reason, detail=decline.detail)
+            # A node has been restarted. If two nodes have one name instead, membership ends one of them.
+            level = self._log.info if decline.reason is DeclineReason.IDENTITY else self._log.warning
+            level(what, reason=reason, detail=decline.detail)
 
 
 class Delay(enum.Enum):

@@ -171,7 +171,7 @@ class ProcessorLimiter:
         """Measure the waits of the trainer's threads and device regularly, until cancelled."""
         times: ThreadTimes | None = None
         if not self._unlimited and not kernel_reports_times():
-            EventLog("exchange").warning(
+            EventLog("exchange").info(
                 "this node cannot keep to --max-slowdown, because the kernel of this machine does not report how long "
                 "threads wait for a processor. If averaging with other nodes slows the training down too much, start "
                 "this node again with a smaller --exchanges-per-step, such as 0.5"

@@ -156,7 +156,7 @@ class TrainerHost:
         if slow_factor > 1 or emulate_step_s:
             options = [f"--slow {node.config.name}={slow_factor:g}"] * (slow_factor > 1)
             options += [f"--emulate-step-ms {handicap.emulate_step_ms:g}"] * (emulate_step_s > 0)
-            self._log.warning(
+            self._log.notice(
                 f"this node slows its training steps down on purpose, because of {' and '.join(options)}; leave this "
                 "out to train at full speed"
             )

@@ -38,7 +38,7 @@ from adpsgd_node.errors import ModelMissingError, TransportError, WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.resume.saves import Save
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog, OncePer, RetryLog
 from adpsgd_node.text import join_names
 
 FIRST_PAUSE_S = 0.1
@@ -198,6 +198,7 @@ class _Search:
         self._repeated_asks = 0
         """How many times in a row `_must_ask_again` has returned True."""
         self._once = OncePer(LOG_AGAIN_S)
+        self._copies = RetryLog(self._log, LOG_AGAIN_S)
         self._greeted = OncePer(GREET_AGAIN_S)
         self._first_asked: dict[NodeId, float] = {}
         """When each outbound-only member that has the model was first asked for it."""
@@ -446,11 +447,11 @@ class _Search:
         try:
             donor = await self._adopter.fetcher.fetch(donors, self._model_buffer)
         except (TransportError, WireError, TimeoutError) as error:
-            if self._once.due("fetch", self._loop.time()):
-                self._log.warning(
-                    "could not copy the run's model from any node; this node tries again until it has the model",
-                    cause=error,
-                )
+            self._copies.failed(
+                self._loop.time(),
+                "could not copy the run's model from any node; this node tries again until it has the model",
+                cause=error,
+            )
             self._failed_copies.update(member.id for member in donors if member.outbound_only)
             self._pause_s = min(LARGEST_PAUSE_S, 2 * self._pause_s)
             return None

@@ -164,7 +164,10 @@ class BestModels:
                 self._log.info(f"this node keeps the best model of {best.node}, which is not running", path=path)
                 return
             self._unusable.add(path)
-            self._log.warning(f"this node cannot use {path}, the best model of {best.node}: {failure}")
+            self._warn_of_file(path, best.node, failure)
+
+    def _warn_of_file(self, path: Path, owner: str, why: str) -> None:
+        self._log.warning(f"this node cannot use {path}, the best model of {owner}: {why}")
 
     def _on_volume(self) -> list[tuple[Best, Path]]:
         """Return the evaluations that still count in the run's other folders, with their files; the best first."""
@@ -174,7 +177,7 @@ class BestModels:
         for path in set(paths) - self._damaged:
             if os.path.exists(path) and not evaluator_of(path):
                 self._damaged.add(path)
-                self._log.warning(f"this node cannot use {path}, the best model of another node: the file is damaged")
+                self._warn_of_file(path, "another node", "the file is damaged")
         found = [(best, path) for path in paths if (best := read_best(path, self._run_id)) is not None]
         return sorted(((best, path) for best, path in found if best_of([best], since=state.best_since)), reverse=True)
 
@@ -238,23 +241,21 @@ class BestModels:
                 self._run.note(replace(state, choice=Choice(revision, tuple(available[better : better + 1]))))
         return None
 
+    def _warn_of_lost(self, lost: Best, instead: str, **fields: object) -> None:
+        self._log.warning(
+            f"{lost.node} had the run's best model, but cannot send this model: the run's final model is {instead}",
+            **fields,
+        )
+
     def _follow(self, choice: Choice) -> Best | None:
         """Record and log the choice; return the chosen evaluation, or None if the average of all models was chosen."""
         self._chosen, first = choice, self._run.state.best[0]
         if not choice.best:
-            self._log.warning(
-                f"no running node can send the run's best model, which {first.node} had: the run's final model is the "
-                "average of all nodes' models instead",
-                node=first.node,
-            )
+            self._warn_of_lost(first, "the average of all nodes' models")
             return None
         (best,) = choice.best
         if best.key != first.key and best < first:
-            self._log.warning(
-                f"{first.node} had the run's best model, but cannot send this model: the run's final model is the "
-                f"model of {best.node}, which had the next best score",
-                score=best.score,
-            )
+            self._warn_of_lost(first, f"the model of {best.node}, which had the next best score", score=best.score)
         elif sum(other.key == best.key for other in self._run.state.best) > 1:
             self._log.info(
                 f"the run's final model is that of the best of all evaluations, which {best.node} has kept",

@@ -392,7 +392,7 @@ class Donor:
     def _log_refusal(self, source: NodeId, refusal: Refusal) -> None:
         """Log that a joining node was refused, once in a while for each node and reason."""
         if self._once.due((source.name, refusal.reason), asyncio.get_running_loop().time()):
-            self._log.warning(
+            self._log.notice(
                 f"did not send the run's model to {source.name}: see the log of {source.name}, which says what to do. "
                 "This node is not affected",
                 node=source,

@@ -65,7 +65,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.net.transport import Transport, time_limit_s
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog, OncePer, RetryLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.text import join_names
 from adpsgd_node.wire.model import FetchHeader, FetchRequest
@@ -183,7 +183,7 @@ class _Fetch:
                     task.cancel()
             case DonorDropped(donor, why):
                 if self._fetcher.once.due(donor, asyncio.get_running_loop().time()):
-                    self._log.warning(
+                    self._log.info(
                         f"stopped copying the run's model from {donor.name}; this node asks other nodes for the "
                         f"{self._plan.left} of {len(self._model_buffer.layout.chunks)} parts of the model that are "
                         "still missing",
@@ -288,7 +288,7 @@ class FrozenFetcher:
         self._peers = peers
         self._folder = folder
         self._log = EventLog("adopt")
-        self._once = OncePer(LOG_AGAIN_S)
+        self._copies = RetryLog(self._log, LOG_AGAIN_S)
         self._begun: tuple[list[tuple[str, bytes]], list[WholeTensor]] = [], []
         """Digests and descriptions of the tensors in the file that a broken stream has left."""
 
@@ -326,14 +326,15 @@ class FrozenFetcher:
                 try:
                     await self._fetch(peer, request, [own[name] for name in theirs], ours, different)
                 except (TransportError, WireError) as error:
-                    if self._once.due(peer.id, asyncio.get_running_loop().time()):
-                        self._log.warning(
-                            f"could not copy frozen parameters and buffers from {peer.name}; this node needs these "
-                            "tensors before it can train, and tries again",
-                            peer=peer.id,
-                            why=describe_failure(error),
-                        )
+                    self._copies.failed(
+                        asyncio.get_running_loop().time(),
+                        f"could not copy frozen parameters and buffers from {peer.name}; this node needs these "
+                        "tensors before it can train, and tries again",
+                        peer=peer.id,
+                        why=describe_failure(error),
+                    )
                     continue
+                self._copies.succeeded()
                 samples = {sample.name: sample for sample in (*ours.samples, *different.samples)}
                 training.initial_digests = FrozenDigests({**ours.tensors, **theirs}, tuple(samples.values()))
                 self._log.info(

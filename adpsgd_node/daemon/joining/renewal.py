@@ -35,9 +35,10 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.model_buffer.rank_memory import RECORDS
-from adpsgd_node.telemetry.log import EventLog
+from adpsgd_node.telemetry.log import EventLog, RetryLog
 from adpsgd_node.telemetry.node_state import Problem
 
+LOG_AGAIN_S = 30.0
 RECONCILE_S = 10.0
 """Longest wait for broken exchanges to be reconciled before the model is copied."""
 MAX_REPAIRS = 3
@@ -92,6 +93,7 @@ class Renewal:
         self._tasks = tasks
         self._watch = watch
         self._log = EventLog("renew")
+        self._copies = RetryLog(self._log, LOG_AGAIN_S)
 
     @property
     def outdated(self) -> bool:
@@ -337,6 +339,7 @@ class Renewal:
             await self._engine.wait_until_quiet(RECONCILE_S)
             await wait_for_recent_parameters(model_buffer)
             await self._fetcher.fetch(donors, model_buffer, store)
+            self._copies.succeeded()
             if not (len(staged) == len(chunks) and await self._let_trainer_load(model_buffer)):
                 if poisoned:
                     return False
@@ -348,7 +351,8 @@ class Renewal:
             self.took_model()
             self.left_out = self.left_out and poisoned  # a new model does not remove the cause of a high loss
         except (TransportError, WireError, TimeoutError) as error:
-            self._log.warning("could not copy the run's model; this node tries again", cause=error)
+            now = asyncio.get_running_loop().time()
+            self._copies.failed(now, "could not copy the run's model; this node tries again", cause=error)
             await asyncio.sleep(1.0)  # the donor may be gone, which membership has yet to notice
             return False
         finally:

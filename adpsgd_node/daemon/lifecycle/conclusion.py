@@ -218,8 +218,8 @@ class Conclusion:
     async def _stay(self) -> None:
         """Serve status, metrics and the model until told to stop. Raises the error that ends the node before."""
         node = self._node
-        if node.run_store.ended_early:
-            self._log.warning(
+        if node.run_store.ended_early:  # the last line of the training has warned if that is a fault
+            self._log.notice(
                 "the scripts have ended before the run's target, so the run stays open: restart the nodes to continue "
                 "it. This node still serves the model and its status page, until you stop this node (--stay)"
             )

@@ -92,7 +92,7 @@ class HostedTraining:
         node = self.node
         node.session.gossip.close()
         if not await node.session.engine.drain(exchanges_s):
-            EventLog("app").warning(
+            EventLog("app").info(
                 "no action needed: this node ends while it averages its model with another node; the model of the "
                 "other node may change slightly, and can still be used",
                 interrupted_exchanges=node.session.engine.unreconciled,

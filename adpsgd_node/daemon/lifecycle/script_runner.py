@@ -164,7 +164,7 @@ class ScriptRunner:
         node, store, limit_s = self._node, self._node.run_store, self._config.network.join_timeout_s
         if not store.awaits_reset:
             return False
-        self._log.warning(
+        self._log.notice(
             f"another script, or other arguments, have finished the run {node.run_id!r}, so this node waits until the "
             "first machine starts a new one with --fresh"
             + (f", for up to {limit_s:g} s (--join-timeout)" if limit_s else "")

@@ -81,22 +81,20 @@ class BootFile:
         except FileNotFoundError:
             return 0
         except OSError as error:
-            self._log.warning(
-                "training is not affected, but this node cannot read a file that it needs if this machine's clock is "
-                "set back: make this file readable",
-                path=self.path,
-                cause=error.strerror,
-            )
+            self._log_unusable(error.strerror)
             return 0
         digits = text.strip()
         if not digits.isdigit() or not int(digits) < MAX_BOOT:
-            self._log.warning(
-                "no action needed: a file that this node needs only if this machine's clock is set back was damaged; "
-                "this node writes the file again",
-                path=self.path,
-            )
+            self._log_unusable("the file is damaged")
             return 0
         return int(digits)
+
+    def _log_unusable(self, cause: str | None) -> None:
+        self._log.info(
+            f"this node cannot read a file that it needs only if this machine's clock is set back ({cause}), and "
+            "writes the file again",
+            path=self.path,
+        )
 
 
 class NameGrants:

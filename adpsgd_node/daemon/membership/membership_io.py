@@ -60,7 +60,7 @@ from adpsgd_node.errors import (
 )
 from adpsgd_node.ids import PROTOCOL_VERSION, Address, NodeId, RunId
 from adpsgd_node.net.transport import Method, check_caller_name
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog, OncePer, RetryLog
 from adpsgd_node.wire.membership import (
     decode_deliver_response,
     decode_join_request,
@@ -214,7 +214,7 @@ class MembershipIo:
         self._acks: dict[NodeId, list[Packet]] = {}
         """For the peer whose ping is being processed: the ack that goes with the response."""
         self._once = OncePer(LOG_AGAIN_S)
-        self._waiting = OncePer(LOG_WAITING_S)
+        self._waiting = RetryLog(self._log, LOG_WAITING_S)
         self._given_up = False
         """Whether this node cannot take part in the run, and ends."""
         self.started_run = False
@@ -322,13 +322,16 @@ class MembershipIo:
         """Log that a node may not join. holder: the node that has its name, if that is why."""
         self._callbacks.rejected(refusal.reason)
         if self._once.due((source.name, refusal.reason), self._now()):
-            why = refusal.detail
+            why, level = refusal.detail, self._log.warning
             if holder is not None and _is_ghost(holder, source):
                 why = (
                     f"{_ghost_of(source.name)}; nothing needs to be done: {source.name} corrects this by itself, then "
                     "joins"
                 )
-            self._log.warning(f"refused {source.address}, a node that wants to join this run: {why}", node=source.id)
+                level = self._log.info
+            elif holder is not None and holder.address == source.address:
+                level = self._log.info  # a restarted node, which joins once its earlier start is known to have ended
+            level(f"refused {source.address}, a node that wants to join this run: {why}", node=source.id)
 
     def _execute(self, effect: Effect) -> None:
         """Carry out a decision of the membership state machine."""
@@ -416,12 +419,14 @@ class MembershipIo:
             self._log.debug(text)  # it has joined, and looks for more nodes: no reason for a warning
             return
         self.shut_out = why
-        if not self._given_up and self._waiting.due("join", self._now()):
-            limit_s = 0.0 if self.waits_for_user else self._join_timeout_s
-            limit = f"gives up after {limit_s:g} s (--join-timeout)" if limit_s else "never gives up"
-            is_reason_known = self.waits_for_user or self.disbelief or RUN_IS_OVER in why
-            hint = f". {MAY_HAVE_FINISHED}" if not is_reason_known and self._once.due("finished", self._now()) else ""
-            self._log.warning(f"{text}, and {limit}{hint}")
+        if self._given_up:
+            return
+        limit_s = 0.0 if self.waits_for_user else self._join_timeout_s
+        limit = f"gives up after {limit_s:g} s (--join-timeout)" if limit_s else "never gives up"
+        needs_user = self.waits_for_user or bool(self.disbelief)
+        is_reason_known = needs_user or RUN_IS_OVER in why
+        hint = f". {MAY_HAVE_FINISHED}" if not is_reason_known and self._once.due("finished", self._now()) else ""
+        self._waiting.failed(self._now(), f"{text}, and {limit}{hint}", needs_user=needs_user)
 
     def _handle_refusal(self, reason: RefusalReason, text: str) -> None:
         """End this node if it can never join the run; else log why it was refused, as it tries again."""
@@ -642,7 +647,7 @@ class MembershipIo:
         elif 2 * hidden > len(refusals):
             self._callbacks.newer_boot_known(ghost)
         elif self._once.due(("ghost", ghost.id), self._now()):
-            self._log.warning(
+            self._log.info(
                 "no action needed: this node ignores a wrong report of another node about when this node was started",
                 reported_start=ghost.id,
             )

@@ -83,7 +83,7 @@ class PortWatch:
         if own.outbound_only == outbound_only:
             return
         if outbound_only:
-            self._log.warning(
+            self._log.notice(
                 f"other machines can no longer connect to this one at {own.address}, so it connects to them, and "
                 "trains on. If that is not intended, check the firewall and the router"
             )

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from adpsgd_node.errors import UnreachableError
 from adpsgd_node.ids import Address
 from adpsgd_node.settings.address import MAX_SEEDS, Seed, SeedKind
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog, RetryLog
 
 LOOKUP_TIMEOUT_S = 5.0
 """Longest wait for one look-up. A slower one goes on in the background, and its answer is used the next time."""
@@ -45,7 +45,7 @@ class SeedResolver:
         self._under_way: dict[Seed, asyncio.Future[list[Address]]] = {}
         """Look-ups that have not been answered, or whose answer was not used yet."""
         self._log = EventLog("seeds")
-        self._once = OncePer(LOG_AGAIN_S)
+        self._retries = {seed: RetryLog(self._log, LOG_AGAIN_S) for seed in self._seeds}
 
     @property
     def needed(self) -> bool:
@@ -89,20 +89,21 @@ class SeedResolver:
             return self._failed(seed, str(error))
         if not addresses:
             return self._failed(seed, "no address")
+        self._retries[seed].succeeded()
         self._keep(seed, addresses)
         return ""
 
     def _failed(self, seed: Seed, why: str) -> str:
         """Log that a look-up failed; return `why`."""
-        if self._once.due((seed, why), asyncio.get_running_loop().time()):
-            kept = len(self._known.get(seed, ()))
-            meanwhile = f", and uses the {kept} addresses found before" if kept else ""
-            self._log.warning(
-                f"cannot look up the addresses of {seed}, which --seeds names; this node tries again{meanwhile}",
-                seed=seed,
-                why=why,
-                known_addresses=kept,
-            )
+        kept = len(self._known.get(seed, ()))
+        meanwhile = f", and uses the {kept} addresses found before" if kept else ""
+        self._retries[seed].failed(
+            asyncio.get_running_loop().time(),
+            f"cannot look up the addresses of {seed}, which --seeds names; this node tries again{meanwhile}",
+            seed=seed,
+            why=why,
+            known_addresses=kept,
+        )
         return why
 
     def _keep(self, seed: Seed, addresses: list[Address]) -> None:

@@ -117,7 +117,7 @@ class Experiment:
             if changes and trained:
                 self._warn(changes, finished=finished)
         elif attach.unseeded and not trained and os.path.isdir(self._config.folder / EARLIER):
-            self._log.warning(
+            self._log.notice(
                 f"the script draws from {join_names(attach.unseeded)} without a seed, so it draws the same numbers as "
                 "in the earlier run: --auto takes the seed from the run's name, which --fresh keeps. For other "
                 "numbers, start all nodes with another --run"

@@ -544,7 +544,7 @@ class RunStore:
         samples, steps = max(0, counted.samples - kept.samples), max(0, counted.steps - kept.steps)
         if samples > self._run.state.lost.samples:
             lost = samples - self._run.state.lost.samples
-            self._log.warning(
+            self._log.notice(
                 f"the run resumes from a checkpoint: the {lost} samples trained after this checkpoint was written are "
                 f"lost, and the run trains {lost} more samples instead",
                 lost_samples=lost,
@@ -774,7 +774,7 @@ class RunStore:
                 f"({error.strerror or error}): move these files yourself, and start this node again"
             ) from None
         if aside is not None:
-            self._log.warning(f"{why}: moved its old files to another folder; nothing was deleted", folder=aside)
+            self._log.notice(f"{why}: moved its old files to another folder; nothing was deleted", folder=aside)
             context.checkpointing.restorer.open()
 
     @property

@@ -242,7 +242,7 @@ class Supervisor:
                 break
             if not has_replayed and ended_with(ReplayError, exited.code, exited.error):  # no failure of the script
                 has_replayed = True
-                self._log.warning("the script is started again, to replay its trained epochs")
+                self._log.notice("the script is started again, to replay its trained epochs")
                 continue
             if not exited.attached:
                 self._name_hidden_modules()

@@ -38,8 +38,8 @@ class RateComparison:
         if differing:
             self.problem = (
                 f"the script's learning rates differ at the same position of the run: {join_names(differing)}. Use the "
-                "same settings on all nodes, and let the script set its learning rate by a scheduler of torch, or "
-                "compute it in each step from a counter that follows the run"
+                "same settings on all nodes, and compute the learning rate from the step or the epoch, not from this "
+                "machine's time or training loss. In a script that calls join(), use a scheduler of torch"
             )
             if not self._has_warned:
                 self._has_warned = True

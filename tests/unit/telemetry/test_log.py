@@ -12,11 +12,13 @@ from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.telemetry.log import (
     MAX_VALUE_LENGTH,
+    RETRY_PATIENCE_S,
     ROOT,
     EventLog,
     LogFormat,
     LogLevel,
     OncePer,
+    RetryLog,
     change_logging,
     output_line,
     set_up_logging,
@@ -105,6 +107,24 @@ def test_fault_of_our_own_is_written_with_its_traceback(written: list[str], form
     except RuntimeError as error:
         EventLog("exchange").exception("task failed", error, task="gossip")
     assert all(part in written[0] for part in ("task failed", "Traceback", "broken invariant"))
+
+
+def test_failed_attempts_are_a_warning_only_once_they_have_lasted(written: list[str]) -> None:
+    set_up_logging("node-1", write=written.append)
+    retries = RetryLog(EventLog("adopt"), 10.0)
+    for now in (0.0, 1.0, RETRY_PATIENCE_S - 1, RETRY_PATIENCE_S, RETRY_PATIENCE_S + 1):
+        retries.failed(now, "no answer")
+    retries.succeeded()
+    retries.failed(2 * RETRY_PATIENCE_S, "no answer")
+    assert [line.split()[1] for line in written] == ["INFO", "INFO", "WARNING", "INFO"]
+
+
+def test_failure_that_needs_the_user_is_a_warning_at_once(written: list[str]) -> None:
+    set_up_logging("node-1", write=written.append, terminal=True)
+    retries = RetryLog(EventLog("membership"), 10.0)
+    retries.failed(0.0, "no answer")
+    retries.failed(1.0, "another key", needs_user=True)
+    assert written == ["No answer", "Warning: another key"]
 
 
 def test_event_is_due_once_in_each_interval() -> None:

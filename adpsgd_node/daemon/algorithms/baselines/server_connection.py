@@ -22,7 +22,7 @@ from adpsgd_node.ids import PROTOCOL_VERSION, NodeId, RunId
 from adpsgd_node.model_buffer import Header, ModelBuffer
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.net.transport import Stream, StreamMethod, Transport, broken_after
-from adpsgd_node.telemetry.log import EventLog, OncePer
+from adpsgd_node.telemetry.log import EventLog, RetryLog
 from adpsgd_node.telemetry.metrics import Metrics
 from adpsgd_node.wire.baselines import Pulled, Push, UpdateAccept, UpdateOpen, decode_update, encode_update
 from adpsgd_node.wire.chunk import encode_chunk
@@ -102,8 +102,7 @@ class ServerConnection:
         self._context = context
         self._codec = codec_named(context.codec)
         self._stream: Stream | None = None
-        self._log = EventLog("push")
-        self._once = OncePer(LOG_AGAIN_S)
+        self._pushes = RetryLog(EventLog("push"), LOG_AGAIN_S)
 
     def close(self) -> None:
         """Close the stream; the next push connects again."""
@@ -135,20 +134,22 @@ class ServerConnection:
             try:
                 stream = self._stream or await self._dial(model_buffer)
                 await self._converse(stream, model_buffer, pulled, number)
+                self._pushes.succeeded()
                 return
             except (ConfigError, NotFiniteError):
                 self.close()
                 raise
             except (TransportError, WireError, TimeoutError) as error:
                 self.close()
-                if self._once.due(self._name, asyncio.get_running_loop().time()):
-                    unread = isinstance(error, WireError)
-                    self._log.warning(
-                        "training waits, because this node cannot exchange parameters with the parameter server "
-                        f"{self._name}; this node tries again until the exchange succeeds",
-                        server=self._name,
-                        why=unreadable(error, self._name) if unread else str(error) or "no answer in time",
-                    )
+                unread = isinstance(error, WireError)
+                self._pushes.failed(
+                    asyncio.get_running_loop().time(),
+                    "training waits, because this node cannot exchange parameters with the parameter server "
+                    f"{self._name}; this node tries again until the exchange succeeds",
+                    needs_user=unread,
+                    server=self._name,
+                    why=unreadable(error, self._name) if unread else str(error) or "no answer in time",
+                )
                 await asyncio.sleep(pause_s * self._context.rng.uniform(0.5, 1.0))
                 pause_s = min(LARGEST_RETRY_S, 2 * pause_s)
             except BaseException:

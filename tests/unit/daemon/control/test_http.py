@@ -93,6 +93,7 @@ async def test_readyz_follows_the_node_and_healthz_answers_whatever_else_fails()
 
 
 async def test_request_that_is_not_http_gets_one_line_in_the_log(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "adpsgd_node")
     for _ in range(2):  # as a node that has this port among its seeds
         reader, writer = await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2]))
         writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0")

@@ -49,9 +49,10 @@ def test_kernel_that_counts_no_times_is_found(text: str, told: bool, tmp_path: P
 
 
 @pytest.mark.parametrize("told", [True, False])
-async def test_slowdown_that_cannot_be_limited_is_warned_of(
+async def test_slowdown_that_cannot_be_limited_is_logged(
     told: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "adpsgd_node")
     monkeypatch.setattr(turns_module, "kernel_reports_times", lambda: told)
     watching = asyncio.create_task(ProcessorLimiter(0.03, lambda: 0).watch())
     await asyncio.sleep(0)  # lets it begin

@@ -169,6 +169,7 @@ def headless(frame: FetchFrame) -> FetchFrame | None:
 async def test_a_donor_that_sends_what_is_wrong_is_dropped_and_named(
     tamper: Any, complaint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "adpsgd_node")
     group = group_of()
     liar, _ = await group.add(RATE), await group.add(RATE)
     liar.tamper = tamper

@@ -22,7 +22,7 @@ def own(number: int) -> NodeId:
 @pytest.fixture(autouse=True)
 def clock_at_5000_ms(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(time, "time_ns", lambda: 5_000_000_000)
-    caplog.set_level(logging.WARNING, "adpsgd_node")
+    caplog.set_level(logging.INFO, "adpsgd_node")
 
 
 def test_a_clock_that_went_back_or_stands_still_does_not_number_a_life_lower(tmp_path: Path, monkeypatch) -> None:

@@ -35,14 +35,14 @@ def config(**given: object) -> NodeConfig:
 
 
 def join(command=COMMAND, *, trained: int = 100, files=FILES) -> tuple[int, list[str]]:
-    """Join with a script that sets no seed; return the number of edits, and the warnings."""
+    """Join with a script that sets no seed; return the number of edits, and the warnings and notices."""
     code = ProjectCode(script="train.py", files=source_digests(((name, Path(name)) for name in files), 9))
     paths = tuple(os.fsencode(os.path.abspath(name)) for name in sorted(files))
     attach = Attach(pid=1, tensors=(), code=encode_imported(code), code_paths=paths, unseeded=("random",))
     experiment = Experiment(config())
     experiment._log = log = Mock()
     _, edits = experiment.joined(attach, command, trained=trained, finished=False)
-    return edits, [call.args[0] for call in log.warning.call_args_list]
+    return edits, [call.args[0] for call in (*log.warning.call_args_list, *log.notice.call_args_list)]
 
 
 @pytest.fixture(autouse=True)
@@ -92,11 +92,11 @@ def test_a_run_without_a_usable_record_goes_on(content: str | None, warnings: in
     assert len(join(("train.py",))[1]) == warnings
 
 
-def test_after_a_reset_only_the_repeated_random_numbers_are_warned_of() -> None:
+def test_after_a_reset_only_the_repeated_random_numbers_are_reported() -> None:
     move_aside(OUTPUT, OUTPUT / "checkpoints")
-    _, (warning,) = join(("train.py",), trained=0)
-    assert "draws from random without a seed" in warning
-    assert "--run" in warning
+    _, (notice,) = join(("train.py",), trained=0)
+    assert "draws from random without a seed" in notice
+    assert "--run" in notice
 
 
 @pytest.fixture
