@@ -57,6 +57,30 @@ def test_torch_and_the_script_each_see_their_own_data(seen):
     assert script_loader(seen[0]) is loader
 
 
+class GlobalTable(DataLoader):
+    """Keeps its switch outside the loader, where no copy of the loader has it."""
+
+    is_starting = False
+
+    def __iter__(self):
+        GlobalTable.is_starting = True
+        batches = super().__iter__()
+        GlobalTable.is_starting = False
+        return batches
+
+    def __getattribute__(self, name):
+        return "abcd" if name == "dataset" and not GlobalTable.is_starting else super().__getattribute__(name)
+
+
+def test_a_switch_outside_the_loader_shows_torch_its_data_too(seen, monkeypatch):
+    monkeypatch.setattr(GlobalTable, "__iter__", GlobalTable.__iter__)  # so that it is restored
+    loader = GlobalTable(range(4), 2, collate_fn=list)
+    assert [list(loader) for _ in range(2)] == [[[0, 1], [2, 3]]] * 2
+    assert seen[0] is seen[1]
+    assert (loader.dataset, seen[0].dataset) == ("abcd", range(4))
+    assert type(pickle.loads(pickle.dumps(seen[0]))) is GlobalTable
+
+
 @pytest.mark.parametrize("name", ["collate_fn", "batch_sampler"])
 @pytest.mark.parametrize("start", ["__iter__", "_get_iterator"])
 def test_each_pass_has_what_the_subclass_has_set_for_it(name, start):
