@@ -28,6 +28,7 @@ DRAWS = 256
 _HEAD = 64
 """Bytes at the start of the memory for the arguments of `create`, from which the other ranks compute the layout."""
 _NOTICE_BYTES = 8 * 4
+_MEETING_WORDS = 3
 
 
 class RankMemory:
@@ -53,6 +54,8 @@ class RankMemory:
         """Four words that tell the ranks, between two steps, that their node leaves. The first word is set to 1 after
         the others are written. These are the step at which the ranks leave, the number of the call of `leave_if_told`
         at which they leave, and the exit code."""
+        self.meeting = memory[_HEAD + _NOTICE_BYTES :].view(np.uint64)[: _MEETING_WORDS + readers]
+        """Three words that rank 0 writes, and one for each other rank, by which the ranks meet between two steps."""
         rings, at = [], mmap.PAGESIZE
         for form, size in zip(forms, sizes, strict=True):
             rings.append(RingBuffer(memory[at : at + RingBuffer.size(*form)], *form, readers))

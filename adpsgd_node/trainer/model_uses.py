@@ -13,7 +13,8 @@ there, a script gets one of these until its next step:
 So a late script finds the run's best model by its own validations, with the true score.
 
 Only rank 0 may validate, but all ranks must have the same weights. So several ranks get the model ahead of a use: after
-each epoch, and where the script's interval of validation leads to expect one.
+each epoch, and where the script's interval of validation leads to expect one. At any other validation, they
+get it if all of them come there (`ranks/meeting.py`).
 """
 
 from __future__ import annotations
@@ -143,9 +144,11 @@ class ModelUses:
                     return
                 pause = self._pause_at(loop.driver.position())
                 self._validated[pause.position] = not copies or self._validated.get(pause.position, False)
-                if is_lone_rank and not weights and site not in pause.sites:
+                if not weights and site not in pause.sites:
                     pause.sites.add(site)
-                    self._forget_changed_model(pause)
+                    lacks_model = False not in pause.had or self._has_changed_model(pause)
+                    if lacks_model and (is_lone_rank or (not copies and self._all_ranks_come(pause, site))):
+                        self._prepare(pause, _MODEL, may_replace=True)
                 if bool(weights) not in pause.had:
                     self._prepare(pause, weights, may_replace=is_lone_rank)
                 if copies:
@@ -157,11 +160,15 @@ class ModelUses:
         """Return whether this node trains alone only because it is the last to come to the run's end."""
         return self._agreement.common_at > 0 and 0 < self._loop.run().target <= self._loop.driver.position()
 
-    def _forget_changed_model(self, pause: _Pause) -> None:
-        """Let the nodes agree a second time if the script has changed BatchNorm's statistics, on batches of its own."""
+    def _has_changed_model(self, pause: _Pause) -> bool:
+        """Return whether the nodes must agree a second time, as the script has changed BatchNorm's statistics."""
         has_had_model = pause.rounds == 1 and pause.had.get(False, _INITIAL) != _INITIAL
-        if has_had_model and pause.batch_count != self._loop.host.agreement.batch_count():
-            del pause.had[False]
+        return has_had_model and pause.batch_count != self._loop.host.agreement.batch_count()
+
+    def _all_ranks_come(self, pause: _Pause, site: Site) -> bool:
+        """Return whether all ranks make this validation, so that they can get another model together."""
+        meeting, number = self._loop.host.agreement.meeting, round_at(pause.position, earlier=min(1, pause.rounds))
+        return meeting is not None and self._loop.nodes() > 1 and meeting.all_come(number, site)
 
     def _weights_of(self, module: nn.Module) -> Counterparts | None:
         """Return `_MODEL` for the model or a part of it, the tensors of a moving average, or else None."""
@@ -253,7 +260,9 @@ class ModelUses:
             self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
-        is_new = not loop.steps.made or (self._is_first_pause and loop.has_donor)
+        # Only rank 0 may have had an earlier pause.
+        is_first_pause = loop.on_all_ranks(lambda: self._is_first_pause) if may_replace else self._is_first_pause
+        is_new = not loop.steps.made or (is_first_pause and loop.has_donor)
         may_show = may_replace and not loop.on_all_ranks(lambda: loop.memory.is_repeating or loop.has_trained_alone)
         # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
         is_passed = may_show and is_new and behind <= FAR_SPREADS * spread and self._peer_has_kept(number)

@@ -405,6 +405,30 @@ for epoch in range(3):
     assert len(told(group[0], "seen")) >= 3
 
 
+@pytest.mark.slow
+async def test_ranks_that_all_validate_agree_at_the_first_time_and_after_new_statistics(nodes: Nodes) -> None:
+    loop = """
+from adpsgd_node.trainer.ranks import meeting
+meeting.MEETING_S = 600  # a busy machine must not end a wait
+count = 0
+for epoch in range(3):
+    for batch in loader:
+        step(batch)
+        if (count := count + 1) % 25 == 0:
+            with torch.no_grad():
+                model(inputs[:64] * ord(NAME))  # in training mode, so the statistics are this node's own
+                model.eval()
+                model(inputs)
+                model.train()
+            tell("seen", digest())
+"""
+    group = await together(nodes, RANKS + WRAPPERS["replicated"] + OPTIMIZER + loop, "ab", "--ranks=2")
+    await ended(group)
+    assert_alike(group, "seen", "seen1")
+    assert told(group[0], "seen1") == told(group[0], "seen")
+    assert len(set(told(group[0], "seen"))) >= 3
+
+
 async def with_late_node(nodes: Nodes, code: str) -> list[NodeProcess]:
     """Start `b` once the script of `a` has written `alone`."""
     (script := nodes.folder / "train.py").write_text(START + code)

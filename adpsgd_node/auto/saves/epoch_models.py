@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Collection
 
+import torch
 from torch import nn
 
 from adpsgd_node.auto.saves.agreed_weights import AgreedWeights
@@ -27,6 +29,8 @@ class EpochModels:
         """Number of nodes whose scripts are known to have kept the same models, with this one; else 0."""
         self._loop, self._model, self._is_on = loop, model, loop.agreement.is_on
         self._agreed = deque[tuple[int, AgreedWeights]](maxlen=MAX_MODELS)
+        self._statistics = 0
+        """The checksum of the model's running statistics that goes with the latest key."""
         loop.agreement.on_agreed.append(self._note)
 
     def present_key(self, content: object = None) -> int:
@@ -37,7 +41,15 @@ class EpochModels:
         if self._loop.agreement.model is None or not self._agreed:
             return 0
         key, weights = self._agreed[-1]
-        return 0 if weights.differ_from(content) else key
+        if weights.differ_from(content):
+            return 0
+        if content is not None:
+            # Calls in training mode change BatchNorm's statistics, and a further agreement may not have come about.
+            # The key then stays the same only on nodes whose statistics are still equal.
+            earlier, self._statistics = self._statistics, _checksum_of_statistics(self._model)
+            key ^= earlier ^ self._statistics
+            self._agreed[-1] = key, weights
+        return key
 
     def key_of(self, content: object) -> int:
         """Return the key of the agreed model, of any validation, that a model or a checkpoint has; 0 if it has none."""
@@ -52,3 +64,12 @@ class EpochModels:
         self.saved_differently = agreed.saved_differently
         self.alike_nodes = agreed.nodes if agreed.is_final and not agreed.saved_differently else 0
         self._agreed.append((agreed.key, AgreedWeights(self._model, self._frozen)))
+        self._statistics = _checksum_of_statistics(self._model)
+
+
+def _checksum_of_statistics(model: nn.Module) -> int:
+    checksum = 0
+    for name, buffer in model.named_buffers():
+        if name.rpartition(".")[2].startswith("running_") and type(buffer) is torch.Tensor and not buffer.is_meta:
+            checksum = zlib.crc32(buffer.detach().to("cpu", torch.float32, copy=True).numpy().tobytes(), checksum)
+    return checksum

@@ -23,6 +23,7 @@ from adpsgd_node.model_buffer import Layout
 from adpsgd_node.model_buffer.header import Header, count_nodes
 from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.ranks.meeting import Meeting
 from adpsgd_node.trainer.reporting.warning import inform
 
 LATE_STEPS = 4
@@ -40,6 +41,8 @@ class AgreementHost:
     replica: Replica
     requests: Requests | None
     """None on ranks other than 0."""
+    meeting: Meeting | None
+    """None for a single rank, and for a sharded model, whose weights must not change once a call has begun."""
     without_steps: Callable[[], AbstractContextManager[None]]
     """Returns a block in which rank 0 can publish a sharded model, although the ranks make no steps."""
     uninterrupted: Callable[[], AbstractContextManager[None]]

@@ -8,6 +8,7 @@ draws the batches. No collective is used: `join` may wait for other nodes for mi
 - `rank` finds out whether this process is one of several ranks.
 - `link` connects the ranks by a unix socket, and copies rank 0's model to the others at the start and the end.
 - `group` has the format of a record, and what all ranks do alike.
+- `meeting` finds out whether all ranks come to a validation that none has expected.
 - `sharded_state` puts together optimizer state and frozen parameters that `fully_shard` has sharded among the ranks.
 
 `rank_roles/` builds the node object of rank 0, and that of the other ranks, on these parts.

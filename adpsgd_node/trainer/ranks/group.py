@@ -33,6 +33,7 @@ from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
+from adpsgd_node.trainer.ranks.meeting import Meeting
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.seeds import RunSeed
 
@@ -100,6 +101,7 @@ class Group(StepStrategy):
         """`StateSaver.save_together` of rank 0; set by the node object."""
         self.samples: Callable[[], int] = lambda: 0
         """Returns the node's samples in the step under way; set by the node object."""
+        self.meeting = Meeting(rank.number, memory.meeting, lambda holds: self._wait(holds, "answer"))
         self._memory = memory
         self._check = check
         self._calls = (0, 0)

@@ -206,6 +206,22 @@ def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script,
     assert text.endswith("The run's last model, which may be worse than the best one, is in /out/model.safetensors")
 
 
+def test_nodes_whose_statistics_have_changed_differently_do_not_have_the_same_best_model(script: Script) -> None:
+    script.model.register_buffer("running_mean", torch.zeros(3))
+
+    def digest_after(change: float) -> int:
+        script.model.running_mean.zero_()
+        script.agree_on_epoch(5)
+        script.model.running_mean.add_(change)
+        for _ in range(2):
+            WAYS["state"](script.model)
+        return script.agreement.saved()
+
+    assert digest_after(0) == 5
+    assert digest_after(1) == digest_after(1)
+    assert len({digest_after(change) for change in (0, 1, 2)}) == 3
+
+
 @pytest.mark.parametrize("name", ["best.pt", "best.tmp"])
 def test_a_file_that_a_later_stage_has_overwritten_is_not_called_agreed(script: Script, name: str) -> None:
     script.saved.missed = SimpleNamespace(
