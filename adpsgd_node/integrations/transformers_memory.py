@@ -24,6 +24,8 @@ MAX_HISTORY_BYTES = MAX_FILE_BYTES // 4
 _SAVED_AT = ["transformers", "saved_at"]
 _HISTORY = ["transformers", "log_history"]
 _TOTALS = ["transformers", "totals"]
+_LOSSES = ["transformers", "losses"]
+"""The sum of losses from which the Trainer computes `train_loss`, and the number of steps in that sum."""
 _BEST = ["transformers", "best"]
 _PATIENCE = ["transformers", "patience"]
 
@@ -117,15 +119,36 @@ class TrainerMemory:
         state.log_history = self._stored(_HISTORY, state.log_history)
         vars(state).update(self._stored(_TOTALS, {}))
         self._trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen  # for the tokens per second
-        if not hasattr(self._trainer, "_initial_global_step"):
-            # Transformers 4 divides its sum of losses by all steps for `train_loss`, not by those of this start.
-            losses = [entry["loss"] for entry in state.log_history if isinstance(entry.get("loss"), float)]
-            self._trainer._total_loss_scalar = sum(losses) / max(1, len(losses)) * count
+        self._restore_losses(count)
         # Without the earlier best, forget that of repeated steps, too: it has no checkpoint.
         vars(state).update(self._stored(_BEST, {}) if self.knows_best else dict.fromkeys(self._fields(_OF_BEST)))
         if self.knows_best:
             for stopper, waited in zip(self._stoppers, self._stored(_PATIENCE, []), strict=False):
                 stopper.early_stopping_patience_counter = waited
+
+    def _restore_losses(self, count: int) -> None:
+        """Let `train_loss` be the mean over the steps of all starts."""
+        trainer, state = self._trainer, self._state
+        if not hasattr(trainer, "_initial_global_step"):
+            # Transformers 4 divides its sum of losses by all steps, not by those of this start.
+            losses = [entry["loss"] for entry in state.log_history if isinstance(entry.get("loss"), float)]
+            trainer._total_loss_scalar = sum(losses) / max(1, len(losses)) * count
+        elif stored := self._stored(_LOSSES, None):
+            total, steps = stored
+            # The stored sum replaces that of repeated steps, of which the Trainer has yet to add the unlogged ones.
+            trainer._total_loss_scalar = total - self._unlogged_loss()
+            trainer._initial_global_step = state.global_step - steps
+
+    def _losses(self) -> tuple[float, int] | None:
+        """Return the value of `_LOSSES`; None if the Trainer does not show it."""
+        trainer = self._trainer
+        if not hasattr(trainer, "_initial_global_step"):
+            return None
+        steps = self._state.global_step - trainer._initial_global_step
+        return trainer._total_loss_scalar + self._unlogged_loss(), steps
+
+    def _unlogged_loss(self) -> float:
+        return float(getattr(self._trainer, "_tr_loss", 0.0))
 
     def _stored(self, place: list[str], default: Any) -> Any:
         text = stored_data(self._snapshot, place)
@@ -145,6 +168,7 @@ class TrainerMemory:
             Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
             Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
             Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),
+            Value(place=_LOSSES, role=Role.HISTORY.value, data=_as_json(self._losses())),
             Value(place=_BEST, role=of_best.value, data=_as_json(self._fields(_OF_BEST))),
             Value(place=_PATIENCE, role=of_best.value, data=_as_json(waited)),
         ]

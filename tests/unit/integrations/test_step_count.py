@@ -83,6 +83,16 @@ def test_transformers_logs_and_saves_each_step_once(train, tracker, stop_at, kep
     assert [(entry["step"], entry["loss"]) for entry in state.log_history[:-1]] == [(step, 2) for step in steps]
 
 
+@pytest.mark.parametrize(("stop_at", "kept"), [(20, 20), (27, 27), (28, 13)])
+def test_the_mean_loss_is_that_of_all_starts(train, monkeypatch, stop_at, kept):
+    train(stop_at=stop_at)
+    first_forward = Net.forward
+    monkeypatch.setattr(Net, "forward", lambda net, labels: {"loss": first_forward(net, labels)["loss"] - 1})
+    state = train(daemon={"samples_before": 10 * kept})
+    mean = (2 * stop_at + 40 - stop_at) / 40
+    assert state.log_history[-1]["train_loss"] == pytest.approx(mean, abs=0.08)  # a kill loses the unlogged steps
+
+
 def test_the_mean_loss_is_right_where_the_trainer_divides_it_by_all_steps(train, monkeypatch):
     def first_step(trainer):
         """Behave as Transformers 4, which has no such attribute, and averages from step 0."""
