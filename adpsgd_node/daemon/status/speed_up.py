@@ -161,11 +161,11 @@ class SpeedUp:
         steps_have_saved_time = self._alone_s >= LOW * (self._training_s - self._no_op_s)
         if steps_have_saved_time and no_op_s > max(self._finishing_s, (1 - SLOWER) * self._training_s):
             return f"{fact}. Steps that changed nothing took {duration(no_op_s)}."
-        if self._alone_s / self._training_s >= SLOWER:
-            return (
-                f"{fact}. Agreeing on the final model took {duration(self._finishing_s)}, which training did not save."
-            )
-        return f"{fact}. {self._latest_cause}."
+        if self._alone_s / self._training_s < SLOWER:
+            return f"{fact}. {self._latest_cause}."
+        if self._finishing_s <= self._unshared_s:  # a stopped run, for one, has no final agreement
+            return f"{fact}."
+        return f"{fact}. Agreeing on the final model took {duration(self._finishing_s)}, which training did not save."
 
     @property
     def _in_steps(self) -> float:

@@ -149,6 +149,13 @@ def test_steps_that_change_nothing_and_a_wait_in_finish_count_only_as_time() -> 
     assert "Steps that changed nothing took 35 s" in training.speed_up.summary()
 
 
+def test_a_stopped_run_does_not_blame_the_final_agreement() -> None:
+    training = Training(Gain(factor=1.0, nodes=2, machines=1.0), Cost())
+    training.go_on(30)
+    training.header.no_op_s += 3
+    assert training.speed_up.summary() == "The run was about 0.9 times as fast as the script alone on one machine."
+
+
 @pytest.mark.parametrize("known_at_s", [0, 100])
 def test_a_script_that_makes_all_steps_on_each_node_has_no_speed_up(known_at_s: int) -> None:
     training = Training(TWO, Cost())
