@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from adpsgd_node.source.frames import frames, is_of_script, local_variables
-from adpsgd_node.trainer.randomness import is_installed
+from adpsgd_node.system.source_files import is_installed
 from adpsgd_node.trainer.seeds import seed_of
 
 MAX_SEARCHED = 100_000
@@ -77,7 +77,7 @@ def own_generators() -> list[OwnGenerator]:
     variables: list[Any] = []
     for frame in filter(is_of_script, frames()):
         variables += local_variables(frame).values()
-        variables += () if is_installed(frame.f_code.co_filename) else frame.f_globals.values()
+        variables += () if _is_of_library(frame.f_code.co_filename) else frame.f_globals.values()
     return list(map(OwnGenerator, _generators_near(variables)))
 
 
@@ -89,6 +89,10 @@ def of_this_thread(generators: list[OwnGenerator]) -> list[OwnGenerator]:
         return []
     shared = set(map(id, _generators_near(others)))
     return [one for one in generators if id(one.generator) not in shared]
+
+
+def _is_of_library(file: str) -> bool:
+    return is_installed(file) or file.startswith("<frozen")
 
 
 def _generators_near(roots: Iterable[Any]) -> Iterator[Any]:
@@ -113,9 +117,9 @@ def _parts_of(thing: Any) -> Iterable[Any]:
     kind = type(thing)
     if issubclass(kind, ModuleType):
         file = vars(thing).get("__file__")
-        return vars(thing).values() if file and not is_installed(file) else ()
+        return vars(thing).values() if file and not _is_of_library(file) else ()
     if kind is FunctionType:
-        own = () if is_installed(thing.__code__.co_filename) else thing.__globals__.values()
+        own = () if _is_of_library(thing.__code__.co_filename) else thing.__globals__.values()
         return (*own, *(thing.__closure__ or ()), *(thing.__defaults__ or ()))
     if issubclass(kind, type):
         return [one for one in vars(thing).values() if type(one) is not FunctionType or thing.__module__ == "__main__"]

@@ -10,17 +10,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import random
-import sysconfig
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 
 from adpsgd_node.trainer.seeds import seed_of
-
-_PACKAGE = f"{Path(__file__).parents[1]}/"
 
 
 def random_states(*, gpus: bool = True) -> dict[str, Any]:
@@ -93,8 +89,3 @@ def seeded(seed: int, *, gpus: bool = False) -> Iterator[None]:
         yield
     finally:
         set_random_states(before)
-
-
-def is_installed(file: str) -> bool:
-    """Return whether a source file belongs to Python, to an installed package or to this one, and not to the script."""
-    return "-packages/" in file or file.startswith((sysconfig.get_path("stdlib"), "<frozen", _PACKAGE))
