@@ -246,15 +246,15 @@ class StepCheck:
         """Tell of the epochs that the script goes through without training, at its start or because it falls behind."""
         assert this.shape is not None, "a stream has no epochs to skip"
         last = self._run().progress // this.shape.size - 1
-        if self._steps.made:
+        if not self._steps.made:
+            self.restart.replays(range(this.epoch, last + 1), pause_s)
+        elif not self.has_all_iterations:  # else the epoch is dry, as any step is that other nodes have trained
             self._behind += 1
             if self._behind == BEHIND_EPOCHS:
                 self.warn(
                     f"this node is behind, and has skipped {BEHIND_EPOCHS} epochs: the other nodes train a whole epoch "
                     "while its script validates or saves. To let it train more, validate less often on this machine"
                 )
-        else:
-            self.restart.replays(range(this.epoch, last + 1), pause_s)
 
     def _check_own_limit(self, run: Run) -> None:
         """Warn of a script that ends by its own count of steps, unless the run ends at the same step."""

@@ -70,14 +70,16 @@ def test_a_loop_that_ends_with_the_skipped_epochs_is_told_if_the_run_goes_on(scr
     assert any("give it more" in text for text in said()) == warns
 
 
-def test_a_node_that_keeps_falling_behind_is_told(script, said):
+@pytest.mark.parametrize("has_dry_steps", [False, True])
+def test_a_node_that_keeps_falling_behind_is_told_if_its_script_skips_epochs(script, said, has_dry_steps):
     loader = joined(script, epochs=9)
+    loop_of(script.node).check.has_all_iterations = has_dry_steps
     script.train(loader)
     script._before = 5 * SIZE
     script.header.global_samples = 6 * SIZE
     for _ in range(5):
         script.train(loader)
-    assert ["is behind" in text for text in said()] == [True]
+    assert ["is behind" in text for text in said()] == ([] if has_dry_steps else [True])
 
 
 @pytest.mark.parametrize("how", ["plateau", "plateau after a warm-up", "by hand"])
