@@ -109,17 +109,8 @@ class Conclusion:
             await self._trainings.show_last_model()
             await self._linger()
             node.session.best_models.compare()
-        elif trained and self._config.trainer.auto:
-            self._log.warning(
-                "the script ended before the nodes had agreed on their model, so this node has written only a "
-                "checkpoint, and no final model. The run stays open: the same command continues it"
-            )
         elif trained:
-            self._log.warning(
-                "the script ended without calling node.finish(), so this node has written only a checkpoint, and no "
-                "final model; add node.finish() after the training loop of the script, then start this node again: "
-                "training continues from the checkpoint"
-            )
+            self._warn_of_missing_model()
         if ended is not None and not ended.succeeded:
             await self._trainings.concluding.node.checkpointing.keep_stopped()
             return ended.exit_code
@@ -214,6 +205,16 @@ class Conclusion:
             await load_finished_model(self._node, self._node.session.engine)
             await self._stay()
         return 0
+
+    def _warn_of_missing_model(self) -> None:
+        if self._config.trainer.auto:
+            when, advice = "before the nodes had agreed on their model", ""
+        else:
+            when, advice = "without calling node.finish()", ". First add node.finish() after the script's training loop"
+        self._log.warning(
+            f"the script ended {when}, so this node has written only a checkpoint, and no final model. The run stays "
+            f"open: the same command continues it{advice}"
+        )
 
     async def _stay(self) -> None:
         """Serve status, metrics and the model until told to stop. Raises the error that ends the node before."""

@@ -46,6 +46,7 @@ class _Difference:
     """Identifies each single difference. Only a new one causes another warning."""
     is_problem: bool
     """False if only arguments or versions differ. That is often intended, so it is not shown in status and alerts."""
+    has_other_arguments: bool
 
 
 class PeerComparison:
@@ -147,7 +148,10 @@ class PeerComparison:
         self._differs = problem if any(each.is_problem for each in found.values()) else ""
         if new := {part for each in found.values() for part in each.parts if part not in self._warned}:
             self._warned.update(dict.fromkeys(new))
-            self._log.warning(
+            # An argument may change what is trained. Other versions of packages are usual on unequal machines.
+            may_train_otherwise = self._differs or any(each.has_other_arguments for each in found.values())
+            level = self._log.warning if may_train_otherwise else self._log.notice
+            level(
                 self._differs
                 or f"other nodes are set up differently: {listed}. That is fine if you intend it, as with paths or "
                 "batch sizes; otherwise, use the same on all"
@@ -168,6 +172,7 @@ class PeerComparison:
             ", ".join((*settings, *difference.phrases())),
             frozenset((*settings, *files, *difference.arguments, *difference.packages)),
             is_problem=bool(settings or files),
+            has_other_arguments=bool(difference.arguments),
         )
 
     def _loss(self, renewal: Renewal) -> str:

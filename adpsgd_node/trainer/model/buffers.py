@@ -11,6 +11,8 @@ from collections.abc import Sequence
 
 import torch
 from torch import nn
+from torch.nn.utils import parametrizations
+from torch.nn.utils.spectral_norm import SpectralNorm
 
 from adpsgd_node.text import join_names
 from adpsgd_node.trainer.reporting.unchanged_script import reworded
@@ -64,7 +66,7 @@ class OwnBuffers:
     """The buffers in `state_dict` that each node keeps for itself, with checksums of their values at `join`."""
 
     def __init__(self, model: nn.Module, exchanged: Sequence[ExchangedTensor]) -> None:
-        own = [entry for entry in exchanged if entry.own and not is_mask(entry.owner, entry.slot)]
+        own = [entry for entry in exchanged if entry.own and not _follows_weights(entry.owner, entry.slot)]
         stored = model.state_dict(keep_vars=True) if own else {}
         self._sums = [(entry, _checksum(entry.current())) for entry in own if entry.spec.name in stored]
 
@@ -77,6 +79,18 @@ class OwnBuffers:
                     f'node keeps its own. To average them, pass averaged=["{names[0]}"] to join()'
                 )
             )
+
+
+def _follows_weights(module: nn.Module, slot: str) -> bool:
+    """Return whether a module computes this buffer from its weights, and not from the node's batches.
+
+    The vectors of a spectral norm estimate a weight's singular vectors, so those of any node fit the common weights.
+    `Pruning` reports the masks.
+    """
+    if is_mask(module, slot) or type(module).__module__ == parametrizations.__name__:
+        return True
+    norms = (hook for hook in module._forward_pre_hooks.values() if isinstance(hook, SpectralNorm))
+    return any(slot in (f"{norm.name}_u", f"{norm.name}_v") for norm in norms)
 
 
 def _checksum(tensor: torch.Tensor) -> tuple[float, float]:

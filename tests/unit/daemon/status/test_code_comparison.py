@@ -136,6 +136,17 @@ async def test_other_arguments_are_named_once_are_no_problem_and_hide_no_stale_f
     assert (len(a.warnings), a.comparison.problems) == (2, {})
 
 
+async def test_other_versions_of_packages_alone_are_a_notice_and_hide_no_argument(group: Group) -> None:
+    a, _ = group.add("a"), group.add("b", torch="2.4")
+    await group.run()
+    (notice,) = a.comparison._log.notice.call_args_list
+    assert "b with torch 2.4 (here 2.5)" in notice.args[0]
+    assert not a.warnings
+    group.add("c", "--dropout=0")
+    await group.run()
+    assert "c with other arguments (--dropout)" in a.warnings[0]
+
+
 async def test_a_node_that_has_not_described_its_code_is_compared_by_its_script_alone(group: Group) -> None:
     a, old = group.add("a"), group.add("old", settings="script=2")
     old.training.code = b""
