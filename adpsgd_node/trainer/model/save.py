@@ -134,17 +134,18 @@ def write_pretrained_files(model: nn.Module, folder: Path) -> None:
 
     PEFT adapters are also written to files of their own. A failure only causes a warning, as the weights are written.
     """
-    library = sys.modules.get("transformers")
-    if library is None:
+    # The package would import its models for this question, which takes seconds. No such model exists without them.
+    models = sys.modules.get("transformers.modeling_utils")
+    if models is None:
         return
     plain: Any = getattr(model, "_orig_mod", model)  # without the wrapper of torch.compile
     adapted = bool(getattr(plain, "peft_config", None))
-    if not adapted and not isinstance(plain, library.PreTrainedModel):
+    if not adapted and not isinstance(plain, models.PreTrainedModel):
         return
     weights: dict[str, Any] = {} if adapted else {"state_dict": {}}  # empty, as the model's weights are written already
     try:
         with tempfile.TemporaryDirectory(dir=folder, prefix=".pretrained-") as aside:
-            with _no_bars(library):
+            with _no_bars(sys.modules["transformers"]):
                 plain.save_pretrained(aside, **weights)
             for path in sorted(Path(aside).iterdir()):
                 # PEFT also writes a model card, which must not replace the README of a project.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 import torch
@@ -50,6 +52,19 @@ def test_adapters_get_files_of_their_own(tmp_path: Path) -> None:
     assert names(tmp_path) == ["adapter_config.json", "adapter_model.safetensors", MODEL_FILE]
     assert torch.equal(load_file(tmp_path / "adapter_model.safetensors")["adapter"], model.adapter)
     assert (tmp_path / MODEL_FILE).read_text() == "the weights"
+
+
+def test_the_models_of_transformers_are_not_imported_for_a_script_that_has_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imported: list[str] = []
+    package = ModuleType("transformers")
+    package.__getattr__ = lambda name: imported.append(name) or nn.Identity
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "transformers", package)
+        patch.delitem(sys.modules, "transformers.modeling_utils", raising=False)
+        write_pretrained_files(nn.Linear(1, 1), tmp_path)
+    assert not imported
 
 
 def test_a_model_of_ones_own_gets_nothing(tmp_path: Path) -> None:
