@@ -8,7 +8,8 @@ part of its time that it spends in dry iterations (`trainer/dry/cost.py`). Nodes
 so each takes its own for those of the fastest machine.
 
 That holds only while the script's steps advance the run, and only if its loop gets shorter by the steps of other nodes.
-All its other time counts without a gain: steps that change nothing, and the final averaging.
+All its other time counts without a gain: steps that change nothing, and the final averaging. But the run loses no time
+while a late script catches up, as the other nodes train meanwhile.
 """
 
 from __future__ import annotations
@@ -68,6 +69,11 @@ class SpeedUp:
         self._no_op_s = 0.0
         """The part of the header's `no_op_s` that lies within `_training_s`."""
         self._seen_no_op_s = self._seen_dry_s = 0.0
+        self._seen_run_steps: int | None = None
+        self._is_late = False
+        """Whether other nodes have trained while this node's script was catching up before its first step."""
+        self._late_s = 0.0
+        """The part of the header's `no_op_s` that lies before the first step of a late script."""
         self._dry_part = 0.0
         """The part of the latest training time that dry iterations have taken."""
         self._had_company = False
@@ -108,10 +114,10 @@ class SpeedUp:
 
     @property
     def _unshared_s(self) -> float:
-        """The time of the no-op steps before and after `_training_s`."""
+        """The time of the no-op steps before and after `_training_s` that has delayed the run."""
         if (model_buffer := self._node.training.model_buffer) is None:
             return 0.0
-        return max(0.0, model_buffer.header.no_op_s - self._no_op_s)
+        return max(0.0, model_buffer.header.no_op_s - self._no_op_s - self._late_s)
 
     @property
     def _makes_all_steps(self) -> bool:
@@ -129,6 +135,8 @@ class SpeedUp:
         no_op_s, self._seen_no_op_s = max(0.0, header.no_op_s - self._seen_no_op_s), header.no_op_s
         # A longer time was that of a validation, which has been counted while it ran.
         dry_s, self._seen_dry_s = min(span_s, max(0.0, header.dry_s - self._seen_dry_s)), header.dry_s
+        if not step and header.no_op_s:
+            self._follow_catching_up(no_op_s)
         if not step or node.run.state.adascale is not Mode.ON:
             return
         trains = node.phase is Phase.TRAINING and node.trainer_state is TrainerState.STEPPING
@@ -148,11 +156,20 @@ class SpeedUp:
             self._watch(now, step)
             self._watch_saturation(now, step, 1 if header.keeps_whole else header.accumulation)
 
+    def _follow_catching_up(self, no_op_s: float) -> None:
+        """Leave out the no-op steps before the script's first real one, once other nodes are seen to train."""
+        run_steps = self._node.run_progress().totals().steps
+        self._is_late |= self._seen_run_steps is not None and run_steps > self._seen_run_steps
+        self._seen_run_steps = run_steps
+        if self._is_late:
+            self._late_s += no_op_s
+
     def summary(self) -> str:
         """Return a sentence on the speed-up of the whole run, with the cause if it was slower; empty if not known."""
         if math.isnan(speed_up := self.whole_run):
             return ""
-        fact = f"The run was about {speed_up:.1f} times as fast as the script alone on one machine"
+        subject = "While this node trained, the run" if self._is_late else "The run"
+        fact = f"{subject} was about {speed_up:.1f} times as fast as the script alone on one machine"
         if speed_up >= SLOWER or self._reported_slower:
             return f"{fact}."
         if self._makes_all_steps:

@@ -156,6 +156,22 @@ def test_a_stopped_run_does_not_blame_the_final_agreement() -> None:
     assert training.speed_up.summary() == "The run was about 0.9 times as fast as the script alone on one machine."
 
 
+@pytest.mark.parametrize(
+    ("others_train", "said"),
+    [(True, "While this node trained, the run was about 1.8"), (False, "The run was about 0.6")],
+)
+def test_catching_up_delays_the_run_only_if_no_other_node_trains(others_train: bool, said: str) -> None:
+    training = Training(TWO, Cost())
+    for second in range(100):
+        totals = Totals(1 + second * others_train, 10, 1)
+        training.node.run_progress = lambda totals=totals: SimpleNamespace(totals=lambda: totals)
+        training.header.no_op_s += 1
+        training.go_on(1, steps_per_s=0)
+    training.go_on(50)
+    training.finish(0)
+    assert training.speed_up.summary().startswith(said)
+
+
 @pytest.mark.parametrize("known_at_s", [0, 100])
 def test_a_script_that_makes_all_steps_on_each_node_has_no_speed_up(known_at_s: int) -> None:
     training = Training(TWO, Cost())
