@@ -2,6 +2,8 @@
 
 The nodes share out the iterations of an unchanged plain loop (`auto/pace`), which stops only if all its steps have the
 same batch. An unchanged Trainer gets own seeds for its generators, and stops if most of its batches are another node's.
+A search for hyperparameters may stop each training before enough steps are compared, so steps on one and the same batch
+count across trainings.
 A script that calls `join` has decided by itself how it divides its data, so its daemon only warns.
 """
 
@@ -18,6 +20,11 @@ from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 
 FIRST_STEPS = 3
 """Number of steps whose batches a script that calls `join` compares."""
+UNCHANGED_STEPS = IGNORED_STEPS + COMPARED_STEPS
+"""The same for an unchanged script."""
+
+_earlier_digests: list[int] = []
+"""A digest for each of the latest steps of the script's earlier trainings that have all had the same batch."""
 
 
 class ChosenBatches:
@@ -34,13 +41,15 @@ class ChosenBatches:
             for generator in own_generators():
                 generator.seed(seed)
         if not rank:
-            steps = range(IGNORED_STEPS, IGNORED_STEPS + COMPARED_STEPS) if self._unchanged else range(FIRST_STEPS)
+            steps = range(UNCHANGED_STEPS if self._unchanged else FIRST_STEPS)
             self._inputs = StepInputs(model, steps, self._report, thorough=self._unchanged)
 
     def after_step(self) -> None:
         """Count a step. Raises `ConfigError` if the daemon has found a node that only repeats this one's work."""
         if self._inputs is not None:
             self._inputs.after_step()
+            if _earlier_digests and len(same := self._steps_on_one_batch()) >= UNCHANGED_STEPS:
+                self._header.batch_digests = tuple(same[:COMPARED_STEPS])
             if self._unchanged and (peer := self._header.same_batches):
                 whole = len(set(self._header.batch_digests)) == 1
                 if whole or self._by_framework:
@@ -49,10 +58,21 @@ class ChosenBatches:
     def close(self) -> None:
         if self._inputs is not None:
             self._inputs.close()
+            if self._unchanged:
+                _earlier_digests[:] = self._steps_on_one_batch()[:UNCHANGED_STEPS]
+            self._inputs = None
+
+    def _steps_on_one_batch(self) -> list[int]:
+        """Return the digests of this training's steps and of such earlier ones; none if this training's differ."""
+        own = [] if self._inputs is None else list(map(short_digest, self._inputs.read_so_far()))
+        if len(set(own)) > 1:
+            return []
+        return [digest for digest in _earlier_digests if digest in own or not own] + own
 
     def _report(self, inputs: list[bytes]) -> None:
         if self._unchanged:
-            self._header.batch_digests = tuple(map(short_digest, inputs))
+            _earlier_digests.clear()
+            self._header.batch_digests = tuple(map(short_digest, inputs[IGNORED_STEPS:]))
         else:
             self._header.batches_digest = first_digest(inputs)
 

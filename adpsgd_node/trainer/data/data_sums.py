@@ -277,6 +277,10 @@ class StepInputs:
             if len(inputs) == len(self._steps):
                 self._done(inputs)
 
+    def read_so_far(self) -> list[bytes]:
+        """Return the inputs of the steps that have been read, until `done` gets them."""
+        return list(self._inputs)
+
     def close(self) -> None:
         """Remove the hooks; may be called again."""
         for handle in self._handles:

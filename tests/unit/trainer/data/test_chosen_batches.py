@@ -14,6 +14,7 @@ from torch import nn
 
 from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STEPS
 from adpsgd_node.errors import ConfigError
+from adpsgd_node.trainer.data import chosen_batches
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
 from adpsgd_node.trainer.own_generators import own_generators
 from adpsgd_node.trainer.reporting import unchanged_script
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.extended
 @pytest.fixture(autouse=True)
 def unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unchanged_script, "_lines", unchanged_script.LOOP_LINES)
+    monkeypatch.setattr(chosen_batches, "_earlier_digests", [])
 
 
 class Model(nn.Module):
@@ -62,6 +64,26 @@ def test_a_node_that_only_repeats_the_work_of_another_stops(digests: Any, by_fra
     header.batch_digests, header.same_batches = tuple(digests), "b"
     with pytest.raises(ConfigError, match=said):
         chosen.after_step()
+
+
+@pytest.mark.parametrize(
+    ("trainings", "is_compared"),
+    [
+        ([[1] * 12] * 3, True),
+        ([[1] * 12] * 2, False),
+        ([[1] * 12, [2] * 12, [1] * 12], False),
+        ([[1] * 20, [1, 2], [1] * 20], False),
+    ],
+)
+def test_steps_on_one_batch_count_across_short_trainings(trainings: list[list[int]], is_compared: bool) -> None:
+    for batches in trainings:
+        chosen = ChosenBatches(model := Model(), header := new_header(), 0, 1, by_framework=False)
+        for value in batches:
+            model({"x": torch.full((1,), float(value))})
+            chosen.after_step()
+        chosen.close()
+    assert len(header.batch_digests) == COMPARED_STEPS * is_compared
+    assert len(set(header.batch_digests)) == is_compared
 
 
 def test_a_plain_loop_with_a_fixed_order_goes_on_and_keeps_its_generators() -> None:
