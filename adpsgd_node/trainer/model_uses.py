@@ -402,7 +402,7 @@ class ModelUses:
         if is_shown:
             pause.had[is_average] = model
             loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)
-            self._explain()
+            self._explain(is_initial=model == _INITIAL)
         self._has_lacked_kept |= not (is_shown or is_average)
         self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
 
@@ -467,12 +467,15 @@ class ModelUses:
         fill(self._replica.exchanged, weights, self._starts, values)
         return True
 
-    def _explain(self) -> None:
+    def _explain(self, *, is_initial: bool) -> None:
         if not self._has_explained and self._requests is not None:
             self._has_explained = True
+            untrained = (
+                ". Before the first of these, it validates its initial weights, so those scores are not the run's"
+            )
             inform(
                 "in the validations that this node has missed, its script gets the models that the other scripts have "
-                "kept, so it finds the run's best model, too"
+                f"kept, so it finds the run's best model, too{untrained if is_initial else ''}"
             )
 
     def close(self) -> None:
