@@ -53,6 +53,8 @@ QUIET_S, MAX_QUIET_WAITS = 0.2, 25
 _CACHES = ("/.cache/", "/__pycache__", "/.triton", "/torchinductor_")
 """Compilers and libraries fill these folders during the first epoch, and native code reads them later."""
 _MAP_HEAD_BYTES = 1 << 20
+_EARLIER_RUNS = "earlier"
+"""The folder beside the checkpoints to which a reset moves them."""
 
 
 class KeptFiles:
@@ -116,8 +118,9 @@ class KeptFiles:
         self.is_behind = self._is_restart
         """Whether the run was trained before this script's first step, so that any file may stem from that training."""
         self._is_catching_up = True
+        self._resets_at_start = self._count_resets()
         checkpoints = re.escape(os.path.realpath(self.others.first.parent))
-        names = rf"\d+|{re.escape(folder.name)}|{KEPT_FOLDER}|{TRAINING_NAME.pattern}|earlier|\.[^/]+"
+        names = rf"\d+|{re.escape(folder.name)}|{KEPT_FOLDER}|{TRAINING_NAME.pattern}|{_EARLIER_RUNS}|\.[^/]+"
         self._of_node = re.compile(rf"{checkpoints}/({names})(/|$)")
         """Matches the node's own files. A script that removes their folder must not find new files in it."""
         self._repeats = self._skips = False
@@ -318,6 +321,9 @@ class KeptFiles:
             self._accept(list(self.journal.paths))
             self.end_replay()
             self.is_behind = self._is_restart = False
+            if self._count_resets() > self._resets_at_start:  # the new run has nothing to do with these files
+                self.earlier.clear()
+                self.earlier_folders.clear()
         if leads:
             self.journal.adopt()
         self._undo(self._repeated_logs.intersection(self.journal.paths))
@@ -326,6 +332,13 @@ class KeptFiles:
         for opened in self.open_files.named():
             self._add(opened.path)
         self._maps = {path: _state_of_map(path) for path in mapped_files() & self.record.before_training}
+
+    def _count_resets(self) -> int:
+        """Return how often the node has moved a run's checkpoints aside."""
+        try:
+            return len(os.listdir(self.others.first.parent / _EARLIER_RUNS))
+        except OSError:
+            return 0
 
     def learn(self, *, others: Iterable[Path], earlier: Iterable[str] = ()) -> None:
         """Protect further files of the training, and bring back those that the script has destroyed so far.

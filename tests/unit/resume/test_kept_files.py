@@ -504,6 +504,20 @@ def test_a_script_can_clear_a_folder_that_holds_the_nodes_checkpoints(start, tmp
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.parametrize("is_reset", [True, False])
+def test_a_reset_before_the_join_leaves_no_earlier_files_but_a_lost_record_does(start, tmp_path, is_reset) -> None:
+    start(skips=False).joined(leads=True)
+    torch.save("earlier", "best.pt")
+    as_node((tmp_path / "000001").mkdir)
+    files = start(skips=False)
+    if is_reset:
+        as_node(move_aside, tmp_path, tmp_path, results=False)
+    else:
+        as_node(os.remove, files.record.path)
+    as_node(files.joined, leads=True)
+    assert files.earlier == (set() if is_reset else {os.path.realpath("best.pt")})
+
+
 def test_the_open_that_ipython_has_taken_for_its_cells_is_replaced(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "IPython.core.interactiveshell", shell := SimpleNamespace(io_open=open))
     monkeypatch.setattr("adpsgd_node.resume.files.file_watch._patched", set())
