@@ -206,6 +206,7 @@ class Swim:
             return self._handle_after_leaving(event)
         self._keep_time(now)
         effects: list[Effect] = []
+        own = self._roster.own
         match event:
             case PacketReceived(packet):
                 effects = self._receive(packet, now)
@@ -216,8 +217,10 @@ class Swim:
             case PhaseChanged(phase, compared):
                 self._roster.enter(phase, compared)
                 self._has_had_model |= phase in HOLDING
+                effects = self._urgent_gossip.announce(own, self._health.slowness)
             case EndVoted(vote):
                 self._roster.vote_end(vote)
+                effects = self._urgent_gossip.announce(own, self._health.slowness)
             case ReachChanged(outbound_only):
                 self._roster.change_reach(outbound_only=outbound_only)
             case Advanced(steps, samples, extra, exchanges):

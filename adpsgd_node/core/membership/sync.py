@@ -5,7 +5,8 @@ updates.
 
 `UrgentGossip` passes on at once that a member is suspect, dead, gone or back, instead of waiting for the next probe.
 Updates that travel with probes take seconds to reach a thousand members. If each node that hears an update sends it to
-two others at once, the update needs only about log2(members) hops.
+two others at once, the update needs only about log2(members) hops. It also announces this node's own phase and vote at
+once, as peers wait for these at a run's start and end.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterable
 
 from adpsgd_node.core.membership.config import MembershipConfig
 from adpsgd_node.core.membership.event import AskToJoin, Effect, MemberChanged
-from adpsgd_node.core.membership.member import MemberState
+from adpsgd_node.core.membership.member import Member, MemberState
 from adpsgd_node.core.membership.roster import Roster
 from adpsgd_node.core.membership.schedule import SyncDue, TimerQueue
 from adpsgd_node.ids import Address
@@ -35,6 +36,9 @@ TOLD_AT_ONCE = 2
 
 BURSTS_PER_PROBE = 4
 """Maximum number of times per probe interval. If half of the run is cut off, further updates travel with probes."""
+
+FULL_MACHINE = 2.0
+"""The slowness above which this node's own changes travel only with probes."""
 
 
 def sync_interval_s(config: MembershipConfig, members: int) -> float:
@@ -96,7 +100,7 @@ class Syncing:
 
 
 class UrgentGossip:
-    """Sends gossip to a few members when a known one changes state."""
+    """Sends gossip to a few members when a known one changes its state, or this node its phase or vote."""
 
     def __init__(self, roster: Roster, config: MembershipConfig, rng: random.Random) -> None:
         self._roster = roster
@@ -112,6 +116,16 @@ class UrgentGossip:
         if now < self._not_before or not any(map(_urgent, effects)):
             return []
         self._not_before = now + slowness * self._config.probe_interval_s / BURSTS_PER_PROBE
+        return self._packets()
+
+    def announce(self, before: Member, slowness: float) -> list[Effect]:
+        """Return packets with this node's own record if that differs from `before`, unless the machine is full.
+
+        These packets need no limit of their own, as far more work lies between two such changes.
+        """
+        return [] if self._roster.own is before or slowness > FULL_MACHINE else self._packets()
+
+    def _packets(self) -> list[Effect]:
         receivers = self._roster.table.pick(
             TOLD_AT_ONCE, self._rng, lambda member: member.state is MemberState.ALIVE and not member.outbound_only
         )
