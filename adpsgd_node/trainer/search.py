@@ -17,14 +17,20 @@ from adpsgd_node.source.frames import frames, is_of_script
 
 MAX_CALLERS = 8
 """Most objects that `callers` returns."""
+FEW_CLASSES = 64
+"""Up to so many classes, the collector finds their objects sooner than a loop over the heap does."""
 
 T = TypeVar("T")
 
 
 def instances_of(kind: type[T]) -> list[T]:
-    """Return all objects of this class in the process. Takes some tenths of a second in a large script."""
+    """Return all objects of a class that is written in Python. Takes some tenths of a second in a large script."""
+    kinds = [kind]
+    for known in kinds:
+        kinds += type.__subclasses__(known)
+    things = gc.get_referrers(*kinds) if len(kinds) <= FEW_CLASSES else gc.get_objects()  # each refers to its class
     # Unlike `isinstance`, this does not read `__class__`, which makes proxies and lazy modules run code.
-    return [one for one in gc.get_objects() if issubclass(type(one), kind)]
+    return [one for one in things if issubclass(type(one), kind)]
 
 
 def instances_where(accepts: Callable[[type], bool]) -> list[Any]:

@@ -22,7 +22,7 @@ from adpsgd_node.source.loop_names import LoopNames
 from adpsgd_node.source.syntax import SOURCES, walk
 from adpsgd_node.trainer.checkpoint.optimizer_state import settings_of
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.search import instances_where
+from adpsgd_node.trainer.search import instances_of
 
 MISSING_STATE = (NameError, AttributeError, LookupError, TypeError, FileNotFoundError)
 """The errors of a script that misses something which its left epochs or rounds would have made."""
@@ -90,7 +90,7 @@ class LoopState:
     @staticmethod
     def scalers() -> list[Any]:
         """Return the script's enabled `GradScaler` objects."""
-        return [one for one in instances_where(lambda kind: issubclass(kind, torch.GradScaler)) if one.is_enabled()]
+        return [one for one in instances_of(torch.GradScaler) if one.is_enabled()]
 
     def _saved(self) -> set[int]:
         training = self._loop.training

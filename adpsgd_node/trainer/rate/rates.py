@@ -30,7 +30,7 @@ from adpsgd_node.trainer.rate.plateau import UNSHARED, Channel, SharedPlateau
 from adpsgd_node.trainer.rate.reference import span_of
 from adpsgd_node.trainer.rate.replayed_settings import ReplayedSettings
 from adpsgd_node.trainer.rate.schedule import Follower, ProgressLR, follower_of, parts_of, plain_scheduler, position
-from adpsgd_node.trainer.search import instances_where
+from adpsgd_node.trainer.search import instances_of, instances_where
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 
@@ -411,7 +411,7 @@ class Rates:
                 if scheduler not in self._known():
                     self._add(scheduler)
             return False
-        things = instances_where(may_be_scheduler)
+        things = instances_of(LRScheduler) if self.has_all_iterations else instances_where(may_be_scheduler)
         groups = [id(optimizer.param_groups) for optimizer in self._optimizers]
         found = [
             one
