@@ -17,7 +17,9 @@ their number. A part that has rarely anything to do is called only if a flag say
 from __future__ import annotations
 
 import os
+import statistics
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -47,6 +49,8 @@ FROZEN_CHECK_STEP = 10
 """Number of steps after which the node checks, once, whether the script has changed frozen parameters."""
 TIMED_STEPS = 37
 """`begin` and `complete` are timed in one of so many steps. A prime keeps these apart from what else is periodic."""
+COMPARED_STEPS = 5
+"""The median of so many timed steps counts, as a single one may have rare work, such as a search of the heap."""
 ALL_HOOKS = 2.0
 """All hooks take about so many times as long as these two, by their calls. The others are those of loader, scheduler
 and backward pass, which lie amid torch's own work."""
@@ -87,6 +91,7 @@ class Step:
         self.saver.defers_last = lambda: self.loop.defers_stop
         self._is_timed, self._timed_s = False, 0.0
         """Whether this step is timed for `Header.bookkeeping_s`, and its time so far."""
+        self._latest_s = deque([0.0], maxlen=COMPARED_STEPS)
         self._ended_at = time.monotonic()
         """When the last step has ended, without the time for which the daemon has paused the script since."""
 
@@ -204,7 +209,8 @@ class Step:
             self.emulation.exclude(stood_still_s)
             self._ended_at += stood_still_s
         if self._is_timed:
-            header.bookkeeping_s += TIMED_STEPS * ALL_HOOKS * (self._timed_s + self._bookkeeping_clock())
+            self._latest_s.append(self._timed_s + self._bookkeeping_clock())
+            header.bookkeeping_s += TIMED_STEPS * ALL_HOOKS * statistics.median_low(self._latest_s)
         self._is_timed = not step % TIMED_STEPS
 
     def _bookkeeping_clock(self) -> float:
