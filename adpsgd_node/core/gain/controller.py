@@ -163,7 +163,7 @@ class Controller:
     @property
     def part_warms_up(self) -> bool:
         """Whether the part is still on its way from a whole step to the chosen one."""
-        return self._has_fixed_steps and warmed_up(self.done, self._step) < 1
+        return self._has_fixed_steps and warmed_up(self.done, self._step, self._nodes) < 1
 
     def gain(self) -> Gain:
         """Return the present gain, which also gives the weight of a sample."""
@@ -208,7 +208,7 @@ class Controller:
         nodes = self._nodes if may_divide and self.has_exchanged else 1
         self._has_fixed_steps = offer.has_fixed_steps
         # Fixed steps cannot make up for a gain that is still low, so their divisor warms up in place of the gain.
-        warm = warmed_up(self.done, self._step) if offer.has_fixed_steps else 1.0
+        warm = warmed_up(self.done, self._step, nodes) if offer.has_fixed_steps else 1.0
         reasons = offer.whole, nodes, int(CHOICES_IN_WARM_UP * warm)
         if nodes == 1:
             self._part = offer.whole
@@ -247,7 +247,7 @@ class Controller:
 
     def _gain_of(self, nodes: int, machines: float, divisor: float) -> Gain:
         outer, speed = RuledOut.OUTER_MOMENTUM not in self.ruled_out, self._own_speed.value
-        warm = 1.0 if self._has_fixed_steps else warmed_up(self.done, self._step)
+        warm = 1.0 if self._has_fixed_steps else warmed_up(self.done, self._step, nodes)
         gain = self.estimates.gain(nodes, machines, outer_momentum=outer, divisor=divisor, warm=warm, speed=speed)
         if self.ruled_out:
             return limited(gain, self.ruled_out)

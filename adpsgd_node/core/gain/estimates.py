@@ -28,6 +28,8 @@ GRADIENT_DRIFT = 0.02
 DIVIDED_WARM_UP = 0.06
 DIVIDED_WARM_UP_STEPS = 300
 """What dividing adds to the gain grows in this part of the run, or in so many steps of a node if that is sooner."""
+WHOLE_WARM_UP_NODES = 4
+"""Fewer nodes have a shorter warm-up, in which their lower gain grows as fast as that of so many."""
 LASTING_STEPS, LASTING_PART = 300, 0.15
 """`Estimates.lasting_similarity` covers so many steps, but at most this part of the node's steps so far."""
 LEAST_TURN = 1e-3
@@ -244,6 +246,7 @@ def _of_batches(similarity: float, whole_steps: float) -> float:
     return similarity * (batches / (1 + (batches - 1) * similarity))
 
 
-def warmed_up(done: float, steps: int) -> float:
+def warmed_up(done: float, steps: int, nodes: int) -> float:
     """Return how far the warm-up of divided steps is, from 0 to 1, by the run's progress and a node's own steps."""
-    return min(1.0, max(done / DIVIDED_WARM_UP, steps / DIVIDED_WARM_UP_STEPS))
+    length = (min(nodes, WHOLE_WARM_UP_NODES) - 1) / (WHOLE_WARM_UP_NODES - 1) if nodes > 1 else 1.0
+    return min(1.0, max(done / DIVIDED_WARM_UP, steps / DIVIDED_WARM_UP_STEPS) / length)

@@ -6,7 +6,8 @@ advances at
     (speed-up of the gain at h) / (1 + cost / h)
 
 where the cost is the script's time for one exchange, in steps. `best_interval` takes the longest h that is about as
-good as the best one, as that sends the fewest bytes. An interval counts the exchanges of both roles.
+good as the best one, as that sends the fewest bytes. It goes beyond `USUAL_LONGEST` only as far as that saves time,
+which it does where an exchange costs several steps. An interval counts the exchanges of both roles.
 """
 
 from __future__ import annotations
@@ -19,9 +20,12 @@ from adpsgd_node.core.exchange.encoding import SMALL_ELEMENTS
 from adpsgd_node.core.gain.estimates import Estimates
 from adpsgd_node.core.gain.rule import MOMENTUM_STEPS, Gain, RuledOut
 
-INTERVALS = (1.0, 1.2, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0)
+INTERVALS = (1.0, 1.2, 1.5, 2.0, 2.5, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 13.0, 16.0, 20.0, 30.0, 50.0, 80.0, 130.0, 200.0)
 """The intervals among which the rule chooses, in steps. At 1, each step starts an exchange even if the node has just
-answered one, so 1.2 already sends less than half of the bytes."""
+answered one, so 1.2 already sends less than half of the bytes. The last is the longest at which the table `rare` of
+`benchmarks/rates` checks the loss."""
+USUAL_LONGEST = 20.0
+"""The longest interval that is chosen only to save bytes."""
 ABOUT_EQUAL = 0.97
 """An interval is about as good as the best one if the run advances at this part of the speed."""
 SIMILARITY_GROWTH = 1 / 3
@@ -32,9 +36,10 @@ BYTE_BUDGET = 0.25
 WITH_DIVIDED_BUDGET = 0.95
 """Rare exchanges cost divided steps much more than whole ones. So unless the link is metered, the budget lengthens
 their interval only as far as the run keeps this part of its speed."""
-WITHOUT_MARGIN = 0.99
-"""Takes the place of both for divided steps of other optimizers than Adam. A longer interval also raises the loss by
-about half a percent, for which Muon has no margin."""
+ABOUT_EQUAL_DIVIDED = 0.99
+"""Takes the place of `ABOUT_EQUAL` for divided steps, which come so close to DDP that each percent counts. With other
+optimizers than Adam, it also holds within the budget: a longer interval raises the loss by about half a percent, for
+which Muon has no margin."""
 WARM_UP_STEPS = 100
 """The gain grows in about so many steps. A rate that becomes too high then must be noticed at once."""
 EARLY_PART = 1 / 25
@@ -80,7 +85,7 @@ class Situation(Link):
 
 
 def best_interval(situation: Situation, estimates: Estimates) -> float:
-    """Return the steps that should lie between two exchanges of the same parameters: from 1 to 20."""
+    """Return the steps that should lie between two exchanges of the same parameters: from 1 to 200."""
     if situation.fixed_interval:
         return situation.fixed_interval
     by_budget = shortest_interval(situation.elements, situation.value_bytes)
@@ -90,11 +95,13 @@ def best_interval(situation: Situation, estimates: Estimates) -> float:
     best = max(speeds.values())
 
     def is_good(steps: float) -> bool:
-        if situation.divisor > 1 and not estimates.like_adam:
-            return speeds[steps] >= best * WITHOUT_MARGIN
-        return speeds[steps] >= best * (WITH_DIVIDED_BUDGET if steps <= by_budget else ABOUT_EQUAL)
+        if situation.divisor == 1:
+            return speeds[steps] >= best * ABOUT_EQUAL
+        is_for_budget = steps <= by_budget and estimates.like_adam
+        return speeds[steps] >= best * (WITH_DIVIDED_BUDGET if is_for_budget else ABOUT_EQUAL_DIVIDED)
 
-    return max(filter(is_good, speeds))
+    good = list(filter(is_good, speeds))
+    return max((steps for steps in good if steps <= USUAL_LONGEST), default=good[0])
 
 
 def shortest_interval(elements: int, value_bytes: float) -> float:

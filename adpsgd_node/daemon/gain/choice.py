@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from adpsgd_node.core.gain.controller import Controller
 from adpsgd_node.core.gain.instability import ADDED_DRIFT
-from adpsgd_node.core.gain.interval import INTERVALS
+from adpsgd_node.core.gain.interval import USUAL_LONGEST
 from adpsgd_node.core.gain.rule import FREQUENT_STEPS, MOMENTUM_STEPS, RuledOut
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.rate_scale import rate_scale
@@ -51,7 +51,7 @@ def why_low(controller: Controller, header: Header) -> str:
         )
     if estimates.ceiling.reach > ADDED_DRIFT:
         return "The script's learning rate is so high that the models would move too far apart if the nodes raised it"
-    if interval > FREQUENT_STEPS and (interval > INTERVALS[-1] or similarity < ALIKE):
+    if interval > FREQUENT_STEPS and (interval > USUAL_LONGEST or similarity < ALIKE):
         return f"Exchanges are too rare, one in {interval:.0f} steps; `adpsgd-node status` says what limits them"
     if max(header.own_step_size.batch, header.own_step_size.rows) <= 1:  # the batch has one sample, or is not known
         return "The nodes compute nearly the same gradient from different samples, so more machines cannot help much"

@@ -93,6 +93,10 @@ def test_the_divisor_of_fixed_steps_warms_up_so_that_the_run_keeps_up_from_its_s
     assert divisors[-1] > 3
 
 
+def test_the_gain_of_two_nodes_grows_no_faster_than_that_of_four_and_so_is_reached_sooner():
+    assert [warmed_up(0.02, 0, nodes) for nodes in (2, 3, 4, 32)] == pytest.approx([1, 1 / 2, 1 / 3, 1 / 3])
+
+
 def test_steps_stay_whole_where_dividing_saves_no_time():
     assert part(4, estimates(interval=50)) == 8
     assert part(4, estimates(similarity=0.005)) == 8
@@ -106,7 +110,7 @@ def test_the_gain_lies_between_that_of_whole_steps_and_the_ideal_one(similarity,
     found = estimates(similarity)
     whole, ideal = found.gain(nodes, nodes), nodes / (1 + max(0, nodes / divisor - 1) * similarity)
     assert whole.speed_up - 1e-9 <= found.gain(nodes, nodes, divisor=divisor).speed_up <= ideal + 1e-9
-    assert found.gain(nodes, nodes, divisor=divisor, warm=warmed_up(0.0, 0)).factor == whole.factor
+    assert found.gain(nodes, nodes, divisor=divisor, warm=warmed_up(0.0, 0, nodes)).factor == whole.factor
 
 
 def test_noise_and_rare_exchanges_cost_extra_samples():

@@ -39,11 +39,31 @@ def test_no_interval_ends_the_run_much_sooner_than_the_chosen_one(nodes: int, co
     assert speed(chosen) >= 0.965 * max(speed(steps) for steps in range(1, 21))
 
 
-def test_the_interval_grows_with_the_cost_from_a_few_steps_to_twenty() -> None:
-    chosen = [best_interval(replace(COSTLY, cost=cost), estimates()) for cost in (0.0, 0.05, 0.3, 2.0, 100.0)]
+def settled_interval(cost: float) -> float:
+    """Return the interval at which a node arrives. Each choice is at most twice the measured interval."""
+    interval = 20.0
+    for _ in range(8):
+        interval = best_interval(replace(COSTLY, cost=cost), estimates(interval))
+    return interval
+
+
+def test_the_interval_grows_with_the_cost_from_a_few_steps_to_two_hundred() -> None:
+    chosen = [settled_interval(cost) for cost in (0.0, 0.05, 0.3, 2.0, 7.0, 100.0)]
     assert chosen == sorted(chosen)
     assert 2 <= chosen[0] <= 5
-    assert chosen[-1] == 20
+    assert chosen[-1] == 200
+
+
+def test_an_interval_is_longer_than_twenty_steps_only_if_that_saves_time() -> None:
+    assert settled_interval(2.0) == 20
+    found, situation = estimates(), replace(COSTLY, cost=7.0)
+    assert speed_at(situation, found, settled_interval(7.0)) > 1.1 * speed_at(situation, found, 20)
+
+
+def test_divided_steps_on_a_local_network_give_up_at_most_a_percent_for_fewer_bytes() -> None:
+    situation, found = replace(COSTLY, cost=0.02, divisor=2, value_bytes=0.0), estimates(2)
+    best = max(speed_at(situation, found, steps) for steps in (1, 1.5, 2, 3, 4))
+    assert speed_at(situation, found, best_interval(situation, found)) >= 0.99 * best
 
 
 def test_of_equally_good_intervals_the_longest_is_taken() -> None:
