@@ -31,6 +31,8 @@ BURST_S = 0.05
 """Processor time that was not used is kept for this long."""
 KEPT = 0.5
 """Fraction of the allowed part that exchanges keep, however much else the daemon has to do."""
+IDLE_SHARE = 0.02
+"""About the part of a processor that a daemon takes without any exchange."""
 LONGEST_WAIT_S = 0.5
 """No piece of work waits longer than this. Otherwise a checkpoint of several seconds would stop the exchanges."""
 ANSWER_CREDIT_S = 0.25
@@ -113,11 +115,12 @@ class ProcessorShare:
         self._update_excess(loss + device, span_s)
         # The hooks alone never limit exchanges: beside a busy GPU, their processor time need not delay a step.
         hooks = max(0.0, usage.hooks_s - before.hooks_s) / span_s
-        self.lost_s += (loss + device + hooks) * span_s
+        # Frequent exchanges also cause much of the daemon's other work: its wake-ups, and those of its event loop.
+        besides = (usage.besides_s - before.besides_s) / span_s
+        caused = used + min(used, max(0.0, besides - IDLE_SHARE))
+        self.lost_s += (min(caused, slowdown) / trainer + device + hooks) * span_s
         limit = max(KEPT * self._max_slowdown, self._max_slowdown - hooks)
-        least = max(
-            KEPT * self._max_slowdown * trainer, limit * trainer - (usage.besides_s - before.besides_s) / span_s
-        )
+        least = max(KEPT * self._max_slowdown * trainer, limit * trainer - besides)
         if slowdown > limit:
             self.processors = max(least, min(self.processors, used) * limit / slowdown)
         elif slowdown < CALM * limit:

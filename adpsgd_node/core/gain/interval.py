@@ -100,8 +100,8 @@ def best_interval(situation: Situation, estimates: Estimates) -> float:
         is_for_budget = steps <= by_budget and estimates.like_adam
         return speeds[steps] >= best * (WITH_DIVIDED_BUDGET if is_for_budget else ABOUT_EQUAL_DIVIDED)
 
-    good = list(filter(is_good, speeds))
-    return max((steps for steps in good if steps <= USUAL_LONGEST), default=good[0])
+    fastest = max(speeds, key=speeds.__getitem__)
+    return max(steps for steps in speeds if is_good(steps) and steps <= max(fastest, USUAL_LONGEST))
 
 
 def shortest_interval(elements: int, value_bytes: float) -> float:

@@ -258,5 +258,5 @@ class SpeedUp:
             )
         return (
             f"The node takes {cost.total:.0%} of the script's time, mostly because the daemon has no processor core to "
-            "itself; leave one core free, or lower --exchanges-per-step"
+            "itself; leave one core free"
         )

@@ -55,7 +55,7 @@ def test_the_interval_grows_with_the_cost_from_a_few_steps_to_two_hundred() -> N
 
 
 def test_an_interval_is_longer_than_twenty_steps_only_if_that_saves_time() -> None:
-    assert settled_interval(2.0) == 20
+    assert settled_interval(1.0) == 20
     found, situation = estimates(), replace(COSTLY, cost=7.0)
     assert speed_at(situation, found, settled_interval(7.0)) > 1.1 * speed_at(situation, found, 20)
 

@@ -200,3 +200,11 @@ def test_the_trainer_loses_the_time_of_exchanges_only_on_a_shared_processor(shar
     machine = Machine(ProcessorShare(ALLOWED), wish=0.01, shared=shared)
     machine.run(20)
     assert machine.share.lost_s == pytest.approx(machine.daemon_s if shared else 0.0)
+
+
+@pytest.mark.parametrize(("besides", "lost"), [(0.01, 0.05), (0.05, 0.08), (0.5, 0.1)])
+def test_the_daemons_other_work_counts_beyond_an_idle_one_and_at_most_as_much_again(besides: float, lost: float):
+    share = ProcessorShare(ALLOWED)
+    share.update(Usage(0.0, 0.0, 0.0), 0.0)
+    share.update(Usage(exchanges_s=0.05, trainer_s=0.4, waited_s=0.05 + besides, besides_s=besides), 1.0)
+    assert share.lost_s == pytest.approx(lost)
