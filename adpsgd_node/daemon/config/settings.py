@@ -330,7 +330,7 @@ class JoiningConfig:
     """Peers from which a joining node fetches the model in parallel, 1 to 16."""
     donor_bytes_per_s: BytesPerSecond = 1 << 30
     """Limit of the bytes per second that this node sends to all joining nodes together, 64 KiB or more.
-    `--max-slowdown` and `--max-bandwidth` apply as well."""
+    `--max-bandwidth` applies as well."""
 
     def __post_init__(self) -> None:
         _check_range("wait_for_nodes", self.wait_for_nodes, 1, MAX_AWAITED_NODES)

@@ -76,6 +76,13 @@ class Throttle:
     async def give(self, count: int) -> None:
         """Wait until `count` bytes may be processed and sent outside of exchanges."""
         await self.turn()
+        await self.wait_for_link(count)
+
+    async def wait_for_link(self, count: int) -> None:
+        """Like `give`, for a transfer that happens once, and for which a machine or the user waits.
+
+        Spreading its processor time over more steps would save the trainer nothing.
+        """
         if self._upload_limit is not None:
             await self._upload_limit.wait_to_send(count)
 

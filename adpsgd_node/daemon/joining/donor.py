@@ -122,8 +122,8 @@ class Donor:
     ) -> None:
         """Set up the byte budget for sending models.
 
-        `offered` returns what this node can send at the moment. `throttle` limits all that this node sends, and applies
-        in addition to the budget.
+        `offered` returns what this node can send at the moment. The bandwidth limit of `throttle` applies in addition
+        to the budget.
         """
         self.kept_file: Callable[[bytes, int], Path | None] = lambda *_: None
         """Returns the file of a model that the script has kept, by its schema and its round."""
@@ -347,7 +347,7 @@ class Donor:
         except asyncio.CancelledError:
             self._budget.give_back(count, loop.time())
             raise
-        await self._throttle.give(count)
+        await self._throttle.wait_for_link(count)
 
     def _answer(self, request: FetchRequest, offered: OfferedModel) -> FetchHeader:
         """Return the header of the answer, which describes the model's chunks or says why the request is refused."""

@@ -14,7 +14,8 @@ import pytest
 
 from adpsgd_node.core.exchange.processor_share import ANSWER_CREDIT_S
 from adpsgd_node.daemon.exchange import throttle as turns_module
-from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, ThreadTimes, kernel_reports_times
+from adpsgd_node.daemon.exchange.throttle import ProcessorLimiter, ThreadTimes, Throttle, kernel_reports_times
+from adpsgd_node.daemon.runtime.upload_limit import UploadLimit
 from adpsgd_node.model_buffer import Layout, Segment, SharedModelBuffer, TensorSpec
 from support.virtual_clock import in_virtual_time
 
@@ -204,3 +205,17 @@ async def test_chunks_that_learning_needs_do_not_wait_for_processors(trainers: l
     model_buffer.header.step += 1
     assert [await free() for _ in range(11)] == [True] * 10 + [False]  # a twentieth of its 200 chunks
     model_buffer.close()
+
+
+@in_virtual_time
+async def test_a_model_for_a_joining_node_waits_for_the_link_but_not_for_processors() -> None:
+    loop, turns = asyncio.get_running_loop(), ProcessorLimiter(0.1, lambda: 1)
+    turns._watched_pid, turns._share.processors = 1, 0.1
+    throttle, began = Throttle(turns, UploadLimit(1 << 20)), loop.time()
+    assert turns.free()
+    turns._spend(0.04)
+    await throttle.wait_for_link(1)
+    assert loop.time() == began
+    for _ in range(10):
+        await throttle.wait_for_link(1 << 20)
+    assert loop.time() - began > 8
