@@ -55,7 +55,7 @@ class Run:
         return node
 
     def start_timed(self, number: int) -> tuple[BenchmarkNode, float]:
-        """Start a node; return it with the seconds from the command to its first backward pass, before it joins."""
+        """Start a node; return it with the seconds from the command to its first step that changes the model."""
         began, node = time.monotonic(), self.start(number)
         self.until(node, lambda: bool(node.steps()))
         return node, node.steps()[0] - began
