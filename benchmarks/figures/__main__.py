@@ -1,7 +1,7 @@
-"""Measure the tables of docs/reference/performance.md and benchmarks/README.md, and write them into these pages.
+"""Measure the tables of docs/reference/performance.md, and write them into that page.
 
-    make figures                       # the parts that have no result of this commit and machine yet
-    make figures PARTS=exchange,sizes  # only these
+    make figures                       # the parts of the pages that have no result of this commit and machine yet
+    make figures PARTS=exchange,sizes  # only these; a part that no page has is only printed
     make figures AGAIN=1               # also those that have one
     make figures STORED=1              # write the stored results, of whichever commit, and measure nothing
     make figures SMALL=1               # tiny sizes, which only show that everything runs; the pages stay as they are
@@ -28,11 +28,7 @@ import machine
 from figures.page import Origin, has_block, with_block, with_origin
 from figures.parts import PARTS
 
-PAGES = (
-    machine.ROOT / "docs/reference/performance.md",
-    machine.ROOT / "docs/internals/paper.md",
-    machine.ROOT / "benchmarks/README.md",
-)
+PAGES = (machine.ROOT / "docs/reference/performance.md",)
 RESULTS = machine.ROOT / "build/figures"
 
 
@@ -54,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("figures", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--parts", default=list(PARTS), type=lambda text: text.split(","))
+    parser.add_argument("--parts", default=[name for name in PARTS if page_of(name)], type=lambda text: text.split(","))
     parser.add_argument("--small", action="store_true")
     source = parser.add_mutually_exclusive_group()
     source.add_argument("--again", action="store_true")
@@ -77,18 +73,18 @@ def renew(name: str, options: argparse.Namespace) -> None:
     stored = json.loads(file.read_text())
     block = f"    {stored['command']}\n\n{part.table(stored['result'])}"
     print(f"\n{name}, measured in {stored['seconds']:.0f} s:\n\n{block}\n", flush=True)
-    if not options.small:
+    if not options.small and (page := page_of(name)) is not None:
         # A benchmark with a store of its own knows better where its results come from.
         commit, described = (stored["result"].get(key, stored[key]) for key in ("commit", "machine"))
-        write(name, block, Origin(commit, machine.version_of(commit), described))
+        origin = Origin(commit, machine.version_of(commit), described)
+        page.write_text(with_its_origin(with_block(page.read_text(), name, block, origin)))
         if part.plot:
             part.plot(stored["result"], machine.ROOT / f"docs/images/{name}.png")
 
 
-def write(name: str, block: str, origin: Origin) -> None:
-    """Write a block into the page that has a place for it. Raises `ValueError` if none has."""
-    page = next((page for page in PAGES if has_block(page.read_text(), name)), PAGES[-1])
-    page.write_text(with_its_origin(with_block(page.read_text(), name, block, origin)))
+def page_of(name: str) -> Path | None:
+    """Return the page that has a place for a part; None if there is none."""
+    return next((page for page in PAGES if has_block(page.read_text(), name)), None)
 
 
 def with_its_origin(page: str) -> str:

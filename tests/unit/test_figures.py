@@ -154,10 +154,18 @@ def test_a_block_without_an_end_does_not_swallow_the_next(figures: ModuleType) -
         figures.with_block(PAGE.replace("old a\n<!-- end -->", "old a"), "a", "new", figures.Origin("", "", ""))
 
 
-def test_the_real_pages_have_one_place_for_each_part_and_a_true_origin(figures: ModuleType) -> None:
+def test_a_part_that_no_page_has_is_measured_only_if_it_is_named(bench: Bench, tmp_path: Path, capsys) -> None:
+    (tmp_path / "other.md").write_text("<!-- origin -->\n<!-- end -->\n")
+    written = bench.run()
+    assert "c, measured in" not in capsys.readouterr().out
+    assert bench.run("--parts=c") == written
+    assert "c, measured in" in capsys.readouterr().out
+
+
+def test_the_real_pages_have_one_place_for_each_of_their_parts_and_a_true_origin(figures: ModuleType) -> None:
     pages = [page.read_text() for page in figures.PAGES]
     assert [figures.with_its_origin(page) for page in pages] == pages, "run make figures STORED=1"
-    for name in figures.PARTS:
+    for name in figures.parse([]).parts:
         (page,) = (page for page in pages if figures.has_block(page, name))
         assert "\nnew figures\n" in figures.with_block(page, name, "new figures", figures.Origin("", "", ""))
 
