@@ -125,6 +125,32 @@ def computing(result: Result, *, details: bool = True) -> str:
     return markdown(["", *result["scripts"]], [cells for cells in rows if any(cells[1:])])
 
 
+def example_stages(result: Result) -> str:
+    """Format a column for each way in which README's example has run."""
+    runs = result["runs"]
+    titles = {"pair": "plain Python", "nodes": "two nodes", "ddp": "DDP"}
+    stages = {
+        "start_s": "seconds from the command to the first micro-batch",
+        "training_s": "from there to the last micro-batch",
+        "finish_s": "from there to the end of `train()`",
+        "rest_s": "evaluation, saving and exit",
+    }
+
+    def row(title: str, cell: Callable[[Result], str]) -> list[str]:
+        return [title, *map(cell, runs.values())]
+
+    rows = [
+        row("held-out loss", lambda run: ", ".join(dict.fromkeys(f"{loss:.4f}" for loss in run["losses"]))),
+        row("micro-batches on a machine", lambda run: f"{run['micro_batches']:.0f}"),
+        row("ms for each", lambda run: f"{1000 * run['training_s'] / (run['micro_batches'] - 1):.0f}"),
+        *([title, *(f"{run[stage]:.1f}" for run in runs.values())] for stage, title in stages.items()),
+        row("**from the command to the exit**", lambda run: f"**{run['seconds']:.0f}**"),
+    ]
+    if "pair" in runs:
+        rows.append(row("**speed-up**", lambda run: f"**{runs['pair']['seconds'] / run['seconds']:.2f}**"))
+    return markdown(["", *map(titles.get, runs)], rows)
+
+
 def recipes(result: Result) -> str:
     """Format a row for each run of a recipe that has its two plain scripts. More than two processes have no time."""
     rows = []
@@ -468,9 +494,10 @@ def many_nodes(result: Result) -> str:
 
 
 PARTS = {
+    "example": Part("The example of README", 'make -s speed-up DO="example"', 'DO="example --small"', example_stages),
     "computing": Part(
         "Steps that compute",
-        'make -s speed-up DO="computing"',
+        'make -s speed-up DO="computing --kinds plain nodes --repeats 1"',
         'DO="computing --small --scripts line --repeats 1"',
         functools.partial(computing, details=False),
     ),
@@ -514,6 +541,7 @@ PARTS = {
             ("gain", "Learning rates", "SGD.0.01:.2"),
             ("rare", "Outer momentum", "^AdamW:"),
             ("divide", "Divided steps", "SGD,.scratch,.best:.2"),
+            ("plain", "Many machines", "^2:"),
         )
     },
     "convergence": Part(

@@ -4,6 +4,7 @@
     make speed-up DO=computing                        # scripts whose steps compute, on the clock; needs two idle cores
     make speed-up DO="computing --scripts mlp --kinds nodes other --other-bin OLD/bin"    # against another installation
     make speed-up DO="computing --kinds rates"        # one machine's loss at half and twice each script's learning rate
+    make speed-up DO=example                          # README's example, from the command to the exit
     make speed-up DO=recipes                          # recipes with gradient accumulation; one of them needs trl
     make speed-up DO=table                            # tiny models, with simulated compute
     make speed-up DO=links                            # the same over slow links
@@ -32,9 +33,18 @@ from pathlib import Path
 from typing import Any
 
 import machine
-from figures.parts import computing, early_stopping, many_divided, pretrained, recipes, slow_speed_up, speed_up
+from figures.parts import (
+    computing,
+    early_stopping,
+    example_stages,
+    many_divided,
+    pretrained,
+    recipes,
+    slow_speed_up,
+    speed_up,
+)
 
-from speed_up import everyday, many
+from speed_up import everyday, example, many
 from speed_up.computing import table as computing_table
 from speed_up.computing.cells import RECIPES, Kind
 from speed_up.long_run import long_run
@@ -72,7 +82,8 @@ def print_rates(task: Task, data: Path) -> None:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser("speed_up", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    verbs = ["computing", "recipes", "table", "links", "pretrained", "many", "everyday", "long", "rates", "links-rates"]
+    verbs = ["computing", "recipes", "table", "links", "pretrained", "example", "many", "everyday", "long"]
+    verbs += ["rates", "links-rates"]
     parser.add_argument("verb", nargs="?", choices=verbs, help="default: the first five")
     parser.add_argument("--folder", type=Path, help="for data, logs and results; default: in build/speed-up")
     parser.add_argument("--step-s", type=float, default=STEP_S, help="how long a step of the fastest machine lasts")
@@ -103,6 +114,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         store = many.Table(folder.absolute(), options.small)
         failed, found = store.measure(options.nodes), store.results()
         print(many_divided(found), json.dumps(found), sep="\n")
+    elif options.verb == "example":
+        failed = measure_example(options)
     elif options.verb == "everyday":
         failed = measure_everyday(options)
     elif options.verb == "long":
@@ -142,6 +155,14 @@ def measure_recipes(options: argparse.Namespace) -> list[str]:
     table = recipes_table.Table((options.folder or machine.ROOT / "build/speed-up/recipes").absolute(), options.small)
     failed, found = table.measure(options.recipes), table.results()
     print(recipes(found), json.dumps(found), sep="\n")
+    return failed
+
+
+def measure_example(options: argparse.Namespace) -> list[str]:
+    """Measure and print the table of README's example. Return the names of the runs that have failed."""
+    table = example.Table((options.folder or machine.ROOT / "build/speed-up/example").absolute(), options.small)
+    failed, found = table.measure(), table.results()
+    print(example_stages(found), json.dumps(found), sep="\n")
     return failed
 
 
