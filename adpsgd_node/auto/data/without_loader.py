@@ -14,6 +14,7 @@ from types import MethodType
 from typing import Any
 
 from torch.optim import Optimizer
+from torch.utils.data import IterableDataset
 
 from adpsgd_node.auto.data.loaders import unseen_loaders, why_not_seen
 from adpsgd_node.config import auto_options
@@ -23,6 +24,10 @@ from adpsgd_node.trainer.search import instances_of
 
 _ENVIRONMENTS = (("gymnasium", "Env"), ("gymnasium.vector", "VectorEnv"), ("gym", "Env"))
 """Module and name of the classes whose instances show reinforcement learning."""
+_COLLECTS_EXPERIENCE = (
+    "--auto does not serve reinforcement learning: the script collects its own experience in an environment of "
+    "Gymnasium, and each node would collect all of it, so no time would be saved"
+)
 
 
 class FirstStep:
@@ -76,10 +81,17 @@ def check_shareable(optimizer: str) -> None:
             f"--auto cannot divide this script's data among the nodes: {optimizer} makes a step, but {why_not_seen()}"
             ". If the training takes no batches from that loader, give --without-loader"
         )
+    if any(map(instances_of, _environment_classes())):
+        raise ConfigError(f"{_COLLECTS_EXPERIENCE}. If the environment only evaluates the model, give --without-loader")
+
+
+def check_stream(loader: Any) -> None:
+    """Raise `ConfigError` if a training loader only passes on what its data set collects in an environment."""
+    stream, kinds = getattr(loader, "dataset", None), _environment_classes()
+    if isinstance(stream, IterableDataset) and any(issubclass(type(one), kinds) for one in vars(stream).values()):
+        raise ConfigError(f"{_COLLECTS_EXPERIENCE}. Train on one machine")
+
+
+def _environment_classes() -> tuple[type, ...]:
     kinds = (getattr(sys.modules.get(module), name, None) for module, name in _ENVIRONMENTS)
-    if any(instances_of(kind) for kind in kinds if isinstance(kind, type)):
-        raise ConfigError(
-            "--auto does not serve reinforcement learning: the script collects its own experience in an environment of "
-            "Gymnasium, and each node would collect all of it, so no time would be saved. If the environment only "
-            "evaluates the model, give --without-loader"
-        )
+    return tuple(kind for kind in kinds if isinstance(kind, type))

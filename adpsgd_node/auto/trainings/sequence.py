@@ -35,6 +35,7 @@ from adpsgd_node.auto.choice import (
     stepping,
 )
 from adpsgd_node.auto.data.loader_snapshot import script_loader
+from adpsgd_node.auto.data.without_loader import check_stream
 from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.auto.summary import subject_of
 from adpsgd_node.auto.trainings.optimizers import of_loop
@@ -131,6 +132,7 @@ class Trainings:
         origins: see `ScriptTraining`. round_of_loops: see `set_aside`. The other arguments are those of `join_with`.
         """
         LOST.check()
+        check_stream(script_loader(loader))
         if self.count:
             choice = self._choose_later(optimizers, origins, trainer_model)
         else:

@@ -7,9 +7,10 @@ import types
 
 import pytest
 import torch
+from torch.utils.data import DataLoader, IterableDataset
 
 from adpsgd_node.auto.data import without_loader
-from adpsgd_node.auto.data.without_loader import FirstStep, check_shareable
+from adpsgd_node.auto.data.without_loader import FirstStep, check_shareable, check_stream
 from adpsgd_node.config import AUTO_VARIABLE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.settings.auto_options import AutoOptions, is_variable, names_variable
@@ -47,6 +48,17 @@ def test_reinforcement_learning_is_refused_by_name_unless_the_user_says_otherwis
         check_shareable("optimizer")
     monkeypatch.setenv(AUTO_VARIABLE, AutoOptions(without_loader=True).encode())
     check_shareable("optimizer")
+
+
+def test_a_stream_is_refused_only_if_it_has_the_environment_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    gymnasium = types.SimpleNamespace(Env=type("Env", (), {}))
+    monkeypatch.setitem(sys.modules, "gymnasium", gymnasium)
+    environment, stream = gymnasium.Env(), IterableDataset()
+    check_stream(DataLoader(stream))
+    check_stream(None)
+    stream.environment = environment
+    with pytest.raises(ConfigError, match=r"reinforcement learning.*Train on one machine"):
+        check_stream(DataLoader(stream))
 
 
 @pytest.mark.parametrize("option", ["n", "state[n]", 'state["n"]', "state['n']", "lib.loop:n", "lib.loop:state[n]"])
