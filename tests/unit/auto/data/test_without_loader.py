@@ -50,10 +50,15 @@ def test_reinforcement_learning_is_refused_by_name_unless_the_user_says_otherwis
     check_shareable("optimizer")
 
 
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(())
+
+
 def test_a_stream_is_refused_only_if_it_has_the_environment_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     gymnasium = types.SimpleNamespace(Env=type("Env", (), {}))
     monkeypatch.setitem(sys.modules, "gymnasium", gymnasium)
-    environment, stream = gymnasium.Env(), IterableDataset()
+    environment, stream = gymnasium.Env(), Stream()
     check_stream(DataLoader(stream))
     check_stream(None)
     stream.environment = environment
