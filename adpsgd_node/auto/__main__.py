@@ -145,13 +145,10 @@ def _end(error: BaseException | None) -> None:
     if succeeded:
         WATCHED.script_succeeded()
     never_trained = children.is_watching()
-    try:
-        if succeeded and never_trained and not is_repeated():
-            children.await_first_step()
-        if not isinstance(error, ConfigError):  # else the child's refusal may be this very error
-            children.raise_if_refused()
-    finally:
-        children.stop_watching()
+    if succeeded and never_trained and not is_repeated():
+        children.await_first_step()
+    if not isinstance(error, ConfigError):  # else the child's refusal may be this very error
+        children.raise_if_refused()
     if (script_watch := sys.modules.get("adpsgd_node.auto.script_watch")) is not None:
         never_trained = not script_watch.WATCH.end(succeeded=succeeded)
     if succeeded and never_trained and not is_repeated():  # its own checkpoint may leave a script nothing to train

@@ -11,6 +11,7 @@ Children that make no optimizer step are not affected, nor is any child once the
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import os
 import signal
@@ -56,6 +57,8 @@ def watch_children() -> None:
     except OSError:  # no folder for temporary files: a child's training is then refused when the script ends
         return
     os.close(descriptor)
+    # This runs after the exit handler of `multiprocessing`, which waits for a child that is slow to begin its training.
+    atexit.register(stop_watching)
     os.environ[_VARIABLE] = f"{_script_pid}:{_report}"
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_STARTUP, os.environ.get("PYTHONPATH"))))
     os.register_at_fork(after_in_child=watch_this_child)
@@ -86,7 +89,7 @@ def raise_if_refused() -> None:
 
 
 def await_first_step() -> None:
-    """Wait for the children that the script has left running. At its exit, Python would let these train unwatched."""
+    """Wait for the children that the script has left running, so that their refusal becomes its error."""
     if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
         deadline = time.monotonic() + FIRST_STEP_S
         for child in multiprocessing.active_children():

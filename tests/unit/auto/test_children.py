@@ -76,6 +76,34 @@ def test_the_script_ends_with_advice_even_if_it_ignores_its_child(tmp_path: Path
     assert "has stepped" not in done.stdout
 
 
+SLOW_CHILD = """
+import multiprocessing, os, time
+from adpsgd_node.auto import children
+from job import train
+def train_after_the_script():
+    while not os.path.exists("ended"):
+        time.sleep(0.01)
+    train()
+if __name__ == "__main__":
+    import atexit
+    children.FIRST_STEP_S = 0
+    multiprocessing.get_context("spawn").Process(target=train_after_the_script).start()
+    atexit.register(os.mkdir, "ended")
+"""
+
+
+def test_a_child_whose_first_step_comes_long_after_the_script_has_ended_is_refused_too(tmp_path: Path) -> None:
+    (tmp_path / "torch/optim").mkdir(parents=True)
+    files = {"torch/__init__.py": "", "torch/optim/optimizer.py": HOOKS, "job.py": TRAIN, "parent.py": SLOW_CHILD}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    command = [sys.executable, AUTO, "run", "parent.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=on_clock(100), check=False)
+    assert done.returncode == 1
+    assert "ConfigError: the script trains in a child process" in done.stderr
+    assert "has stepped" not in done.stdout
+
+
 def test_a_child_that_does_not_train_keeps_its_path_and_its_sitecustomize(tmp_path: Path) -> None:
     child = "import sitecustomize, sys, torch; print(sitecustomize.OWNER, 'child_startup' in str(sys.path))"
     done = run(tmp_path, f"subprocess.run([sys.executable, '-c', {child!r}])")
