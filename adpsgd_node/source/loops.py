@@ -52,7 +52,7 @@ def end_value(running: Running, way_out: Exit, variable: str, increment: int, *,
     """
     if type(value := running.number(variable)) is not int:
         return None
-    formula = formula_of(end_condition(way_out, variable, rising=increment > 0), variable)
+    formula = formula_of(end_condition(way_out, variable, running.line, rising=increment > 0), variable)
     return first_value(formula.function(formula.constants(running.variables)), value - untested, increment)
 
 

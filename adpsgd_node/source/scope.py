@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ast
+import copy
 import functools
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import CodeType
+from typing import NamedTuple
 
 from adpsgd_node.source.formula import inlined, is_formula, is_pure, modulo_in
 from adpsgd_node.source.syntax import (
@@ -28,12 +30,24 @@ WAITING_OPTIMIZERS: set[int] = set()
 """The `id` of each optimizer whose first step ends the present training."""
 
 
+class Guard(NamedTuple):
+    """A test on the way out of a loop."""
+
+    test: ast.expr
+    truth: bool
+    """The value that the test must have."""
+    branch: range = range(0)
+    """The lines that run only with that value."""
+
+
+Guards = list[Guard]
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Exit:
     """A condition under which the script leaves a loop."""
 
-    conditions: tuple[tuple[ast.expr, bool], ...]
-    """The expressions that decide, each with the truth value that it must have."""
+    conditions: tuple[Guard, ...]
     varying: frozenset[str]
     """The variables that the loop changes."""
     line: int
@@ -41,7 +55,7 @@ class Exit:
     @property
     def variables(self) -> list[str]:
         """The variables that the conditions compare with a limit."""
-        return [name for expression, _ in self.conditions for name in _limited(expression)]
+        return [name for guard in self.conditions for name in _limited(guard.test)]
 
 
 class Scope:
@@ -91,20 +105,18 @@ class Scope:
         around = self.loops_at(loop.lineno)
         varying = frozenset(assigned(around[:1]))
         flags = {name for one in around if isinstance(one, ast.While) for name in variables(one.test)}
+        direct = [guards for guards in guards_of_exits(loop, flags) if guards]
+        assignments = Counter(assigned(around[:1]))
+        by_flags = [found for guards in direct for found in _through_flags(loop, guards, assignments)]
         return [
-            Exit(tuple((self.inlined(test), truth) for test, truth in guards), varying, guards[-1][0].lineno)
-            for guards in guards_of_exits(loop, flags)
-            if guards
+            Exit(tuple(one._replace(test=self.inlined(one.test)) for one in guards), varying, guards[-1].test.lineno)
+            for guards in (*direct, *by_flags)
         ]
-
-
-Guards = list[tuple[ast.expr, bool]]
-"""Tests, each with the value that it must have."""
 
 
 def guards_of_exits(loop: Loop, flags: set[str]) -> list[Guards]:
     """Return the conditions of each way out of a loop. flags: variables whose assignment ends the loop, too."""
-    header = [[(loop.test, False)]] if isinstance(loop, ast.While) else []
+    header = [[Guard(loop.test, False)]] if isinstance(loop, ast.While) else []
     return [*header, *_guards(loop.body, flags, [], breaks=True)]
 
 
@@ -117,8 +129,8 @@ def _guards(statements: Sequence[ast.stmt], flags: set[str], outer: Guards, *, b
     for node in statements:
         match node:
             case ast.If(test, body, orelse):
-                yield from _guards(body, flags, [*outer, (test, True)], breaks=breaks)
-                yield from _guards(orelse, flags, [*outer, (test, False)], breaks=breaks)
+                yield from _guards(body, flags, [*outer, Guard(test, True, _lines_of(body))], breaks=breaks)
+                yield from _guards(orelse, flags, [*outer, Guard(test, False, _lines_of(orelse))], breaks=breaks)
             case ast.With(_, body) | ast.Try(body):
                 yield from _guards(body, flags, outer, breaks=breaks)
             case ast.Break() if breaks:
@@ -133,6 +145,51 @@ def _guards(statements: Sequence[ast.stmt], flags: set[str], outer: Guards, *, b
                 yield outer
 
 
+def _lines_of(statements: Sequence[ast.stmt]) -> range:
+    return range(statements[0].lineno, (statements[-1].end_lineno or 0) + 1) if statements else range(0)
+
+
+def _through_flags(loop: Loop, way_out: Guards, assignments: Counter[str]) -> Iterator[Guards]:
+    """Yield the conditions of a way out that tests a flag, with those under which the same round sets that flag.
+
+    An example is `if step >= limit: done = True`, and further down `if done: break`.
+
+    assignments: how often the loop, or one around it, assigns each variable.
+    """
+    for flag in dict.fromkeys(name for guard in way_out for name in variables(guard.test)):
+        if assignments[flag] != 1:
+            continue
+        once_set = [guard._replace(test=_WithTrue(flag).visit(copy.deepcopy(guard.test))) for guard in way_out]
+        for setting in _guards_of_flag(loop.body, flag, []):
+            if setting and setting[-1].branch.stop <= way_out[-1].test.lineno:
+                yield [*once_set, *setting]
+
+
+def _guards_of_flag(statements: Sequence[ast.stmt], flag: str, outer: Guards) -> Iterator[Guards]:
+    """Yield the conditions under which these statements set a variable to True."""
+    for node in statements:
+        match node:
+            case ast.If(test, body, orelse):
+                yield from _guards_of_flag(body, flag, [*outer, Guard(test, True, _lines_of(body))])
+                yield from _guards_of_flag(orelse, flag, [*outer, Guard(test, False, _lines_of(orelse))])
+            case ast.With(_, body) | ast.Try(body):
+                yield from _guards_of_flag(body, flag, outer)
+            case ast.Assign([target], ast.Constant(True)) if ast.unparse(target) == flag:
+                yield outer
+
+
+class _WithTrue(ast.NodeTransformer):
+    """Replaces a variable by True."""
+
+    def __init__(self, variable: str) -> None:
+        self._variable = variable
+
+    def visit(self, node: ast.AST) -> ast.AST:
+        if is_variable(node) and ast.unparse(node) == self._variable:
+            return ast.copy_location(ast.Constant(True), node)
+        return self.generic_visit(node)
+
+
 def _limited(expression: ast.expr) -> list[str]:
     """Return the variables that a condition compares with a limit, or tests for 0 as in `while steps_left:`."""
     if isinstance(expression, ast.BoolOp | ast.UnaryOp):
@@ -142,11 +199,13 @@ def _limited(expression: ast.expr) -> list[str]:
 
 
 @functools.cache
-def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
+def end_condition(way_out: Exit, variable: str, step_line: int, *, rising: bool) -> ast.expr:
     """Return an expression that holds for the counter `variable` from the value on at which it takes this way out.
 
     What else the loop changes, such as the loss, is taken not to end the loop. So `step > 100 and loss < 0.1` never
     holds, and `step > 100 or loss < 0.1` holds from 101 on.
+
+    step_line: the line that makes the step. A test around that line, as for accumulation, holds in each step.
     """
 
     def condition(node: ast.expr, truth: bool) -> ast.expr:
@@ -172,7 +231,8 @@ def end_condition(way_out: Exit, variable: str, *, rising: bool) -> ast.expr:
         tested = ast.Call(ast.Name("bool"), [node], [])
         return tested if truth else ast.UnaryOp(ast.Not(), tested)
 
-    return ast.BoolOp(ast.And(), [ast.Constant(True), *(condition(*each) for each in way_out.conditions)])
+    deciding = (one for one in way_out.conditions if step_line not in one.branch or variable in variables(one.test))
+    return ast.BoolOp(ast.And(), [ast.Constant(True), *(condition(one.test, one.truth) for one in deciding)])
 
 
 @functools.cache

@@ -51,6 +51,30 @@ LOOPS = {
                 n += 1
                 if n % 50 == 0: note(n)
         """,
+    "limit in the branch of the step": """
+        n = 0
+        for i in range(10**6):
+            backward()
+            if (i + 1) % 3 == 0:
+                update()
+                n += 1
+                if n % 50 == 0: note(n)
+                if n >= 200: break
+        """,
+    "flag that a break tests": """
+        class Stats:
+            n, is_over, has_failed = 0, False, False
+        stats, rank = Stats(), 0
+        for i in range(10**6):
+            backward()
+            if (i + 1) % 2 == 0:
+                update()
+                stats.n += 1
+                if stats.n >= 200:
+                    stats.is_over = True
+                if stats.n % 50 == 0: note(stats.n)
+            if (stats.has_failed or stats.is_over) and rank == 0: break
+        """,
     "method and callback": """
         class Trainer:
             n, limit = 0, 200
@@ -112,6 +136,13 @@ def test_one_node_makes_the_steps_of_one_machine(counted: CountedScript, source:
     counted.run(source, others=0)
     assert counted.noted == [50, 100, 150, 200]
     assert (counted.steps, counted.script.no_op_steps, counted.target) == (200, 0, 200)
+
+
+@pytest.mark.parametrize("test", ["if done and rank == 1: break", "if done and loss < 0: break"])
+def test_a_flag_that_does_not_end_the_loop_by_itself_is_no_limit(counted: CountedScript, test: str) -> None:
+    source = "done, rank = False, 0\nfor n in range(1, 201):\n    train()\n    loss = n + 1.0\n"
+    counted.run(f"{source}    if n >= 50:\n        done = True\n    {test}", others=0)
+    assert (counted.steps, counted.target) == (200, 200)
 
 
 def test_a_script_that_saves_before_its_last_step_saves_the_runs_model(counted: CountedScript) -> None:
