@@ -142,9 +142,21 @@ def renew_stamps(snapshot: Snapshot, *, except_for: Collection[str]) -> None:
     snapshot.stamps |= {path: _stamp(path) for path in snapshot.stamps if path not in except_for}
 
 
-def missing_file(snapshot: Snapshot, created: Collection[str]) -> str:
-    """Return a file of a score of which no whole file is left, or else nothing. created: see `keep_beside`."""
-    gone = (paths for paths in snapshot.best_files.values() if not _left_of(paths, created))
+def forget_changed(snapshot: Snapshot) -> bool:
+    """Take the files that have changed from each score that still has another one; return whether there were any."""
+    before = dict(snapshot.best_files)
+    for name, paths in before.items():
+        snapshot.best_files[name] = [path for path in paths if is_unchanged(snapshot, path)] or paths
+    return snapshot.best_files != before
+
+
+def missing_file(snapshot: Snapshot, created: Collection[str], set_aside: Collection[str]) -> str:
+    """Return a file of a score of which no whole file is left, or else nothing.
+
+    created: see `keep_beside`. set_aside: the files that the script has destroyed, and that are yet to come back.
+    """
+    in_place = (paths for paths in snapshot.best_files.values() if not any(path in set_aside for path in paths))
+    gone = (paths for paths in in_place if not _left_of(paths, created))
     return next((path for paths in gone for path in paths), "")
 
 

@@ -28,7 +28,7 @@ import torch
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.resume import best_files, other_scripts
 from adpsgd_node.resume.better_models import BetterModels
-from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.aside_file import Change, PathKind
 from adpsgd_node.resume.files.earlier_folders import EarlierFolders
 from adpsgd_node.resume.files.file_watch import WATCHED, files_at_join, patch
 from adpsgd_node.resume.files.journal import BESIDE, KEPT_FOLDER
@@ -425,7 +425,8 @@ class ScriptMemory:
         if again or known is None or known.data.counters != point.counters or not self._sees_variables():
             with self._reading_script():
                 data = LoopData(point.counters, by_epochs=point.epoch >= 0 and not point.counters)
-                self._variables = LoopVariables(data, self._host.model, self._began_s, self._hidden_scores.places)
+                scores = self._hidden_scores.places
+                self._variables = LoopVariables(data, self._host.model, self._began_s, scores, known)
 
     @contextlib.contextmanager
     def _reading_script(self) -> Iterator[None]:
@@ -703,7 +704,8 @@ class ScriptMemory:
             return EDITED
         if lost := _lost_best(snapshot):
             return f"its copy in memory, `{lost.name}`, {lost.lost}"
-        if missing := best_files.missing_file(snapshot, files.created):
+        set_aside = {path for path, kind in files.journal.paths.items() if kind is PathKind.FILE}
+        if missing := best_files.missing_file(snapshot, files.created, set_aside):
             return f"{missing} is missing or incomplete"
         saved_in = {os.path.dirname(path) for path in list(files.changed) if is_model(path)}
         has_moved = bool(saved_in) and saved_in.isdisjoint(map(os.path.dirname, files.protected - self._copies))
@@ -840,6 +842,8 @@ class ScriptMemory:
             self._end_catching_up(files)
         if self._phase is Phase.TRAINING:
             self._leave_files(files)
+            if not finished and self._host.leads and self._host.is_leaving():
+                atexit.register(_note_saves_at_stop, files.folder, self._last)
 
     def training_ended(self) -> None:
         """End the catching up of a script whose node has detached, as the script has this training behind it."""
@@ -940,6 +944,16 @@ def _values_to_restore(
         return is_history or restores_best
 
     return [value for value in snapshot.values if not value.lost and is_restored(value)]
+
+
+def _note_saves_at_stop(folder: Path, snapshot: Snapshot) -> None:
+    """Note that a file which a stopped script has saved on its way out, as in a `finally`, goes with no score.
+
+    The next start would otherwise take that file for a better model, whose score a kill has lost.
+    """
+    if snapshot.writer == _process() and best_files.forget_changed(snapshot):
+        with contextlib.suppress(OSError):  # that start then warns, and keeps a copy of the best model
+            write_snapshot(folder, snapshot, has_new_best=False)
 
 
 def _lost_best(snapshot: Snapshot) -> Value | None:

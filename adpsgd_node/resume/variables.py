@@ -7,7 +7,7 @@ import io
 import os
 import time
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -26,6 +26,7 @@ SET_UP_S = 3600.0
 """How long before it joins a script may have read a clock."""
 LEAST_CLOCK_S = 10.0
 """No script trains that soon after its machine has booted, so a smaller value is rather a loss."""
+MAX_COMPARED_ITEMS = 64
 
 _WORKING_DIRECTORY = "working directory"
 """Stands among the names of the script's constants. Hydra changes to a new folder at each start."""
@@ -34,10 +35,25 @@ _WORKING_DIRECTORY = "working directory"
 class LoopVariables:
     """The variables of one plain loop."""
 
-    def __init__(self, data: LoopData, model: torch.nn.Module, began_s: float, scores: Collection[Place] = ()) -> None:
-        """began_s: when the script has joined, by `time.monotonic`. scores: see `HiddenScores.places`."""
+    def __init__(
+        self,
+        data: LoopData,
+        model: torch.nn.Module,
+        began_s: float,
+        scores: Collection[Place] = (),
+        earlier: LoopVariables | None = None,
+    ) -> None:
+        """Create it during an optimizer step.
+
+        began_s: when the script has joined, by `time.monotonic`. scores: see `HiddenScores.places`.
+        earlier: the variables as they were read in an earlier step.
+        """
         self.data, self._model, self._began_s = data, model, began_s
         self._scores = scores
+        self._first_items: dict[Place, list[int] | None] = {} if earlier is None else earlier._first_items
+        """The result of `_items_of` for each variable at the script's first step."""
+        if earlier is None:
+            self._first_items.update((one.place, _items_of(value)) for one, value in data.variables(Places()))
 
     def capture(self) -> list[Value]:
         """Return the present values. Scores come first and long lists last, in case not all of them fit."""
@@ -60,6 +76,8 @@ class LoopVariables:
             except ModelAliasError:
                 continue
             except NotPlainError as error:
+                if self._is_no_result(variable, present):
+                    continue
                 if not isinstance(present, torch.nn.Module) or self._is_model(present):  # else it is the run's model
                     lost[group] = value.name
                 if not self._is_missed(variable, present):
@@ -143,6 +161,14 @@ class LoopVariables:
                 return False
         return not (variable.in_step and variable.role in (Role.HISTORY, Role.OTHER) and _has_arrays(value))
 
+    def _is_no_result(self, variable: Variable, value: Any) -> bool:
+        """Return whether a value is seen to hold nothing of the training, whatever the source suggests.
+
+        That is true of an iterator, and of a list that is as the script's setup has made it, such as its optimizers.
+        """
+        items = _items_of(value)
+        return isinstance(value, Iterator) or (items is not None and items == self._first_items.get(variable.place))
+
     def _is_missed(self, variable: Variable, value: Any) -> bool:
         """Return whether the user must hear that a value cannot be kept: it is a history, or goes with a score."""
         if variable.role is not Role.DECIDED:
@@ -192,6 +218,14 @@ def _working_directory() -> str:
 
 def _length(value: Any) -> int:
     return len(value) if issubclass(type(value), CONTAINERS) else 0
+
+
+def _items_of(value: Any) -> list[int] | None:
+    """Return the `id` of each item of a short list; None for other values, or if an item may have entries itself."""
+    if type(value) is not list or len(value) > MAX_COMPARED_ITEMS:
+        return None
+    has_data = any(issubclass(type(item), (*CONTAINERS, tuple, torch.Tensor, np.ndarray)) for item in value)
+    return None if has_data else list(map(id, value))
 
 
 def _has_arrays(value: Any, depth: int = 0) -> bool:

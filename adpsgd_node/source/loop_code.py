@@ -59,6 +59,8 @@ class Code:
     """The number of running loops around the call."""
     loops: tuple[Loop, ...] = ()
     """The function's own running loops."""
+    line: int = 0
+    """Its line that leads to the optimizer step; 0 unless it runs during that step."""
     root: str = ""
     """Where the places of its local variables begin; empty unless it runs during the optimizer step."""
     kind: type | None = None
@@ -104,6 +106,7 @@ class LoopCode:
             called_as=code.co_name,
             depth=self.depth,
             loops=loops,
+            line=running.line,
             root=root_of(frame),
             kind=type(running.variables["self"]) if "self" in code.co_varnames else None,
         )

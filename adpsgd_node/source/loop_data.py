@@ -75,10 +75,10 @@ class LoopData:
         self.counters, self._code = counters, LoopCode()
         self.outer, self.by_epochs = self._code.outer, by_epochs and self._code.depth > 1
         self._updates = defaultdict[str, _Found](list)
-        for code, update in self._all_updates():
+        codes = self._code.codes
+        for code, update in _without_namesakes(list(self._all_updates()), {code.called_as for code in codes}):
             if update.name not in counters:
                 self._updates[update.name].append((code, update))
-        codes = self._code.codes
         self._compared = {name for code in codes for name in code.updates.compared}
         self._ranked = {name for code in codes for name in code.updates.ranked}
         exits = {(one.code.co_filename, at): names for one in codes for at, names in one.updates.exits.items()}
@@ -186,9 +186,14 @@ class LoopData:
         reset_at = max((code.depth_at(one.line) for code, one in resets), default=0)
         if not (found := [(code, one) for code, one in found if code.depth_at(one.line) > reset_at]):
             return None
+        others = [update for code, update in found if not _counts_each_step(code, update)]
+        if len(others) < len(found) and not any(update.conditions for update in others):
+            return None  # a count of steps, whatever its branch seems to depend on
         in_step = any(code.depth_at(one.line) >= self._code.depth for code, one in found)
         if (role := self._role(found, is_container=is_container, in_step=in_step, is_reset=bool(resets))) is None:
             return None
+        if role is Role.SCORE and place[-1] not in self._compared and self._has_new_owner(place):
+            return None  # such as the maximum in a meter of one epoch's losses
         counts = _direction(found) or _direction(self._updates[place[-1]])
         # `epoch += 1` ends each round of `while True:`. An earlier `continue` makes it seem to depend on the score.
         is_conditional = any(update.branch is not None or update.has_test for _, update in found)
@@ -211,6 +216,12 @@ class LoopData:
             and len(groups) == 1
             and any(self._has_effect(branch.body) for branch in tested),
         )
+
+    def _has_new_owner(self, place: Place) -> bool:
+        """Return whether a variable belongs to an object that the loop replaces in each round."""
+        of_owner = self._updates.get(place[1], []) if place[2:] else []
+        assignments = (one for code, one in of_owner if code.root == place[0] and code.depth_at(one.line))
+        return any(one.is_fresh and not (one.owner or one.branch) for one in assignments)
 
     def _has_effect(self, statements: list[ast.stmt], depth: int = 0) -> bool:
         """Return whether statements may change more than variables, parameter groups and files, as by unfreezing."""
@@ -269,6 +280,34 @@ class LoopData:
 
 def _direction(found: _Found) -> int:
     return next((update.count for _, update in found if update.count), 0)
+
+
+def _without_namesakes(found: _Found, functions: set[str]) -> Iterator[tuple[Code, Update]]:
+    """Yield the updates, each with only those conditions that may stand for something that the loop changes.
+
+    Variables are known by their last names. But `self.args` is not the local variable `args` of another function, and
+    the function `iter` is not the key `"iter"`. In a large project, such namesakes let all seem to depend on a score.
+
+    functions: the names of the functions that were read.
+    """
+    shared = {update.name for code, update in found if update.owner or update.name not in _locals_of(code)}
+    only_local = {update.name for _, update in found} - shared - functions
+    for code, update in found:
+        namesakes = (update.conditions & only_local) - _locals_of(code)
+        yield code, replace(update, conditions=(update.conditions - namesakes) | ({update.call} & functions))
+
+
+def _locals_of(code: Code) -> set[str]:
+    return {*code.code.co_varnames, *code.code.co_cellvars, *code.code.co_freevars}
+
+
+def _counts_each_step(code: Code, update: Update) -> bool:
+    """Return whether an update counts in the very branch that makes the step, as a count does with accumulation."""
+    if update.branch is None or not update.count or update.has_test:
+        return False
+    arms = (arm for arm in (update.branch.body, update.branch.orelse) if arm)
+    spans = (range(arm[0].lineno, (arm[-1].end_lineno or 0) + 1) for arm in arms)
+    return any(code.line in span and update.line in span for span in spans)
 
 
 def _may_change(code: Code, update: Update, place: Place, holder: type) -> bool:

@@ -55,6 +55,8 @@ class Update:
     """The names that decide whether the change happens, or which value is chosen."""
     branch: ast.If | None
     """The innermost `if` around the change."""
+    call: str = ""
+    """The name of the function whose result is assigned."""
     has_test: bool = False
     """Whether the value itself has a test, as in `0 if loss < best else waited + 1`."""
     keeps_best: bool = False
@@ -153,7 +155,9 @@ class Updates:
         sources = read - self._counts - {name, owner}
         # `if losses[-1] < best: best = loss` has two names for one measurement.
         is_replaced = is_read and name in conditions and name in self.compared and bool(sources & self._measured)
-        is_chosen = (is_compared and bool(sources & conditions)) or is_replaced
+        is_chosen = (
+            (is_compared and bool(sources & conditions)) or is_replaced or _takes_namesake(target, value, branch)
+        )
         keeps_best = (is_extreme or is_chosen) and not count and name not in self._sums
         is_arithmetic = isinstance(getattr(value, "body", value), ast.BinOp) and name in read
         if how is How.ASSIGN and name_of(target) != name:
@@ -166,8 +170,9 @@ class Updates:
             owner=owner,
             how=how,
             line=target.lineno,
-            conditions=conditions | {called_name(value)} if isinstance(value, ast.Call) else conditions,
+            conditions=conditions,
             branch=branch,
+            call=called_name(value) if isinstance(value, ast.Call) else "",
             has_test=bool(tests),
             keeps_best=keeps_best and not is_arithmetic,
             is_fresh=how is How.ASSIGN and not is_read,
@@ -176,6 +181,15 @@ class Updates:
             count=count,
         )
         self.updates.append(update)
+
+
+def _takes_namesake(target: ast.expr, value: ast.expr | None, branch: ast.If | None) -> bool:
+    """Return whether an assignment is that of `if loss < best["loss"]: best["loss"] = loss`, with one name for both."""
+    if branch is None or value is None or name_of(value) != name_of(target):
+        return False
+    both = {ast.unparse(target), ast.unparse(value)}
+    tests = (one for one in ast.walk(branch.test) if isinstance(one, ast.Compare) and isinstance(one.ops[0], _ORDERS))
+    return len(both) == 2 and any(both <= set(map(ast.unparse, ast.walk(test))) for test in tests)
 
 
 def leaves(block: Sequence[ast.stmt]) -> bool:

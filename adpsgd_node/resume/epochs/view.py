@@ -23,7 +23,7 @@ import threading
 import types
 import weakref
 import zlib
-from collections import OrderedDict
+from collections import OrderedDict, namedtuple
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -51,9 +51,11 @@ MAX_CHILDREN = 128
 
 _BASIC = frozenset({*sys.stdlib_module_names, "torch", "numpy", "pandas", "accelerate"})
 """Libraries whose global variables are compared only if the loop assigns them. `Process` has their settings."""
+_FIELD_OF_TUPLE = type(namedtuple("_Named", "field").field)
 _VALUES = (
     *(type(None), numbers.Number, np.generic, str, bytes, range, slice, frozenset, enum.Enum, PurePath, re.Pattern),
     *(datetime.date, datetime.timedelta, torch.dtype, torch.device, np.dtype, types.CodeType),
+    *(_FIELD_OF_TUPLE, types.MemberDescriptorType),
 )
 _OF_ACCELERATE = ("step", "iteration", "scaler", "optimizer", "scheduler", "base_dataloader", "gradient_state")
 """With `plugin_kwargs`, the attributes of Accelerate's objects that outlast a pass."""

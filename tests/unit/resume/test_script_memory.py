@@ -257,6 +257,68 @@ note(seen)"""
     assert desk.start(source, before=120) == [list(range(13))]
 
 
+NAMESAKES = """
+class Stats: steps, tokens = 0, 0
+class Options: accumulation = 2
+class Feed:
+    def reset(self): self.batches = iter(loader)
+def judge(args, loss):
+    if args.accumulation > loss: args = copy.copy(args), loss
+    if loss < record["loss"]:
+        record["loss"], record["iter"] = loss, stats.steps
+        torch.save(loss, "best.pt")
+class Trainer:
+    args, optimizers = Options(), [optimizer]
+    def set_up(self): self.optimizers.append(optimizer)
+    def fit(self):
+        for at in range(6):
+            if at < 0: self.set_up()
+            feed.reset()
+            for index, batch in enumerate(feed.batches):
+                if index % self.args.accumulation < 2:
+                    learn()
+                    stats.steps += 1
+                    note(stats.steps)
+            judge(self.args, validate())
+stats, feed, record, trainer = Stats(), Feed(), {"loss": 9, "iter": 0}, Trainer()
+trainer.optimizers = [optimizer]
+trainer.fit()
+note(record)
+"""
+
+
+def test_namesakes_of_a_score_make_no_count_of_steps_a_patience_and_cause_no_warning(desk: Desk) -> None:
+    desk.start(NAMESAKES, stop=45)
+    assert desk.start(NAMESAKES, before=45) == [*range(1, 61), {"loss": 0.5, "iter": 30}]
+    assert not desk.warnings
+
+
+def test_a_save_on_the_way_out_of_a_stop_is_not_taken_for_a_better_model(desk: Desk) -> None:
+    loop = EPOCHS + "    loss = validate()\n    torch.save(loss, 'last.pt')\n"
+    source = f"best = 9\n{loop}    if loss < best: best = loss; torch.save(loss, 'best.pt')\nnote(best)"
+    desk.start(source, stop=35)
+    torch.save("at the stop", "last.pt")
+    script_memory._note_saves_at_stop(desk.kept, read_snapshot(desk.kept))
+    assert desk.start(source, before=35) == [0.5]
+    assert not desk.warnings
+
+
+def test_the_maximum_in_a_meter_of_one_epoch_is_no_score(desk: Desk) -> None:
+    source = """
+class Meter:
+    highest = 0
+    def update(self, value): self.highest = max(value, self.highest)
+for at in range(6):
+    meter = Meter()
+    for batch in loader:
+        learn()
+        meter.update(validate())
+    torch.save(at, "latest.pt")
+"""
+    desk.start(source, stop=35)
+    assert not any(value.is_of_best for value in read_snapshot(desk.kept).values)
+
+
 def test_a_cache_is_no_score(desk: Desk) -> None:
     source = """
 tables = {}

@@ -42,6 +42,9 @@ DATA = {
         "best, cut = 9, False",
         "if score() > best and not cut:\n    group['lr'] /= 10\n    cut = True\nbest = min(best, score())",
     ),
+    "field of a named tuple with a name that the loop assigns": script(
+        "options = collections.namedtuple('Options', 'level')(1)\nOptions = type(options)", "level = Options.level"
+    ),
     "weight decay": script("", "group['weight_decay'] *= 2", "group['weight_decay']"),
     "layers": script(
         "layers = torch.nn.Sequential(torch.nn.Dropout(0.1), torch.nn.BatchNorm1d(1))",

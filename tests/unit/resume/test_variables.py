@@ -48,6 +48,15 @@ def test_a_score_is_not_restored_without_the_predictions_of_its_epoch(machine: M
     assert "`guesses`, is too large" in machine.warnings[0]
 
 
+def test_a_script_that_clears_its_folder_at_each_start_need_not_replay(machine: Machine) -> None:
+    setup = "import shutil\nshutil.rmtree('out', ignore_errors=True)\nos.mkdir('out')\nbest = 9"
+    source = script(setup, "if (loss := score()) < best:\n    best = loss\n    torch.save(loss, 'out/best.pt')", "best")
+    machine.start(source, stop=40)
+    steps, epochs = machine.start(source, before=40)
+    assert ({seen for _, _, seen in steps}, epochs) == ({"0.0"}, [4, 5]), machine.said
+    assert not machine.warnings
+
+
 def test_a_history_is_not_restored_without_another_of_the_same_epochs(machine: Machine) -> None:
     after = "losses.append(score())\nguesses.append(numpy.full(10**6, score()))"
     source = script("losses, guesses = [], []", after, "losses == [row[0] for row in guesses]")
