@@ -173,8 +173,8 @@ class ScriptLimit:
 class OwnBestWarning:
     """Warns once that a framework chooses its best checkpoint among the evaluations of this node only.
 
-    There is no warning if this process has evaluated all of the run's models: from the start, and either as the only
-    node, or each time with a model on which the nodes had agreed.
+    There is no warning if this process has evaluated the run's models from the start, and its best one is common to
+    all nodes. An evaluation without an agreement, as while another node joins, does no harm if the next one is better.
     """
 
     def __init__(self, loop: Loop, chooser: str, advice: str, *, remembers: bool = False) -> None:
@@ -188,18 +188,37 @@ class OwnBestWarning:
         # With agreements, the first model that all nodes evaluate is that of the first epoch.
         unseen = loop.run().progress // loop.epoch_samples if loop.agreement.is_on and loop.epoch_samples else None
         self._began_late = (loop.progress().samples if unseen is None else unseen) > 0 and not remembers
+        self._best_score, self._is_best_own = -math.inf, False
         self._message: str | None = (
             f"{chooser} chooses the best checkpoint only among the evaluations that this node has made"
             f"{'' if remembers else ' since its start'}. If the script loads that checkpoint, each node has "
             f"another model and reports other results. {advice}"
         )
 
-    def chose(self) -> None:
-        """Note that the framework has compared an evaluation with the earlier ones."""
+    def chose(self, score: float | None = None) -> None:
+        """Note that the framework has compared an evaluation with the earlier ones.
+
+        score: greater is better; None if it is not known.
+        """
         loop = self._loop
         is_common = loop.agreement.model is not None or loop.steps.detached or loop.progress().nodes == 1
         knows_model = loop.rank.index == 0 or not loop.agreement.is_on  # only rank 0 hears of agreements
-        if self._message is not None and knows_model and (self._began_late or not is_common):
+        if not knows_model:
+            return
+        if self._began_late or (score is None and not is_common):
+            self._warn()
+        elif score is not None and score > self._best_score:
+            self._best_score, self._is_best_own = score, not is_common
+        elif self._is_best_own:
+            self._warn()
+
+    def close(self) -> None:
+        """Note that no further evaluation follows."""
+        if self._is_best_own:
+            self._warn()
+
+    def _warn(self) -> None:
+        if self._message is not None:
             message, self._message = self._message, None
             warn(message)
 

@@ -206,7 +206,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
         self.node.log(**{**self._metrics.of(trainer.callback_metrics), "loss": None})  # keeps that of training
         self._ending.evaluated(trainer)
         if not self._pace.replay.is_on:
-            self._ending.warn_of_own_best()
+            self._ending.compared(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._close()
@@ -332,9 +332,9 @@ class RunEnding:
             )
         self._saver = savers[0] if load_best else None
         self._own_best: OwnBestWarning | None = None
-        metrics = [saver.monitor for saver in savers if saver.save_top_k and saver.monitor not in COUNTERS]
-        if metrics and not load_best:
-            chooser = f"ModelCheckpoint(monitor={metrics[0]!r})"
+        self._choosers = [saver for saver in savers if saver.save_top_k and saver.monitor not in COUNTERS]
+        if self._choosers and not load_best:
+            chooser = f"ModelCheckpoint(monitor={self._choosers[0].monitor!r})"
             self._own_best = OwnBestWarning(loop_of(node), chooser, _ADVICE, remembers=remembers)
         self._stoppers = callbacks_of(trainer, "EarlyStopping")
         for stopper in self._stoppers:
@@ -355,6 +355,17 @@ class RunEnding:
         if self._own_best is not None:
             self._own_best.chose()
 
+    def compared(self, trainer: Any) -> None:
+        """Like `warn_of_own_best`, after a validation, whose score may show that this checkpoint does not stay."""
+        if self._own_best is None:
+            return
+        first, *others = self._choosers
+        value = trainer.callback_metrics.get(first.monitor)
+        if value is None or others:
+            self._own_best.chose()
+        else:
+            self._own_best.chose(float(value) if first.mode == "max" else -float(value))
+
     def finish(self, trainer: Any) -> None:
         """Finish the node, and make `ckpt_path="best"` refer to the run's best model."""
         loop_of(self._node).memory.remember(always=True)  # the code after `fit` may fail, and run again
@@ -369,7 +380,9 @@ class RunEnding:
         self._saver.best_model_score = torch.tensor(best.score * (1 if self._saver.mode == "max" else -1), device="cpu")
 
     def close(self) -> None:
-        """Give the `EarlyStopping` callbacks their own behavior back."""
+        """Give the `EarlyStopping` callbacks their own behavior back, and warn of a best checkpoint of this node."""
+        if self._own_best is not None:
+            self._own_best.close()
         for stopper in self._stoppers:
             give_back_type(stopper)
 

@@ -135,6 +135,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             "To end with the run's best model on all nodes, give TrainingArguments load_best_model_at_end=True",
             remembers=self._memory.knows_best or self._memory.count.sees_kept or begins_run_at_checkpoint,
         )
+        self._unpatch.callback(self._own_best.close)
         paced.follow(lambda: self._count(state))
         self._limit.warn_if_below_target()
         self._early_stop = EarlyStop(control, state, node)
@@ -202,7 +203,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             return
         # A plateau scheduler needs `metric_for_best_model` too, so it does not show that a best checkpoint is wanted.
         if args.save_strategy == "best" or not follows_metric(self._scheduler):
-            self._own_best.chose()
+            best = state.best_metric
+            self._own_best.chose(best if best is None or args.greater_is_better else -best)
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         """Mark the node as busy, so that an evaluation does not look like a stall. Called after each of its batches."""

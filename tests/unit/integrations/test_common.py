@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from lightning.pytorch import LightningModule
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from adpsgd_node.integrations.common import NewNumbers, numbers
+from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, numbers
 from adpsgd_node.integrations.lightning import AdpsgdCallback as LightningCallback
 from adpsgd_node.integrations.transformers import AdpsgdCallback as TransformersCallback
 from support.framework_trainers import lightning_trainer, transformers_trainer
@@ -21,6 +22,27 @@ def test_only_single_numbers_are_taken() -> None:
     logs = {"a": 1, "b": torch.tensor([2.0]), "text": "high", "table": [1], "many": torch.zeros(2), "none": None}
     assert numbers(logs) == {"a": 1, "b": torch.tensor([2.0])}
     assert numbers(None) == {}
+
+
+@pytest.mark.parametrize(
+    ("evaluations", "warns"),
+    [
+        ([(1, "own"), (2, "agreed"), (0, "agreed")], False),
+        ([(2, "agreed"), (1, "own")], False),
+        ([(1, "agreed"), (2, "own")], True),
+        ([(2, "own"), (1, "agreed"), (3, "agreed")], True),
+        ([(None, "own"), (2, "agreed")], True),
+    ],
+)
+def test_a_missed_agreement_is_a_warning_only_if_its_checkpoint_stays_the_best(recwarn, evaluations, warns) -> None:
+    loop = Mock(epoch_samples=100, rank=Mock(index=0), steps=Mock(detached=False))
+    loop.run().progress, loop.progress().nodes = 0, 2
+    own_best = OwnBestWarning(loop, "the Trainer", "")
+    for score, model in evaluations:
+        loop.agreement.model = Mock() if model == "agreed" else None
+        own_best.chose(score)
+    own_best.close()
+    assert sum("chooses the best checkpoint" in str(one.message) for one in recwarn) == warns
 
 
 def test_what_has_not_changed_is_given_once() -> None:
