@@ -128,7 +128,9 @@ def changed_since(snapshot: Snapshot, written: list[str], at_start: Mapping[str,
 
     written: all files of the script, in their order. at_start: the earlier stamps of those that this start has changed.
     """
-    changed = (path for path, stamp in snapshot.stamps.items() if at_start.get(path, _stamp(path)) != stamp)
+    # The stamp of a link is that of the file to which it points.
+    targets = {path: os.path.realpath(path) if os.path.islink(path) else path for path in snapshot.stamps}
+    changed = (path for path, stamp in snapshot.stamps.items() if at_start.get(targets[path], _stamp(path)) != stamp)
     return [*changed, *written[snapshot.files :]]
 
 
@@ -170,7 +172,7 @@ def keep_beside(snapshot: Snapshot, created: Collection[str]) -> list[str]:
         new = Path(next((one for one in sorted(created) if Path(one).name == Path(path).name), path))
         earlier = (str(one) for one in new.parent.glob(f"*.{journal.BESIDE}*") if one.name.startswith(new.stem))
         same = next((one for one in earlier if filecmp.cmp(one, path)), None)
-        copies.append(same or journal.keep_beside(path, str(new)))
+        copies.append(same or journal.keep_beside(os.path.realpath(path), str(new)))  # a link's target may be removed
     return copies
 
 

@@ -661,6 +661,10 @@ class ScriptMemory:
         """End the replay of a script that has its scores back. newer: the files that it wrote after the snapshot."""
         snapshot = self._stored
         files.removed.update(newer)
+        # The file may be named after the start, in a way that the source does not show.
+        earlier, replayed = best_files.paths_of(snapshot), list(filter(is_model, self._replayed_best.paths))
+        if len(earlier) == len(replayed) == 1 and earlier[0] not in newer:
+            files.renamed_best[replayed[0]] = earlier[0]
         files.end_replay(protect=newer)
         files.changed = dict.fromkeys(newer)
         if any(path in newer and os.path.exists(path) for path in best_files.paths_of(snapshot)):

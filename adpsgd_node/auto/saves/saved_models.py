@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from adpsgd_node.resume.files.file_watch import WATCHED, is_called_by_node
+from adpsgd_node.resume.files.model_files import series_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -185,7 +186,10 @@ class SavedModels:
 
         if self._epochs is None or not (saves := self._best_saves()):
             return
-        best = f"the script's best model, {saves[-1].path}," if len(saves) == 1 else "the script's best model"
+        # The best score is not followed after the last step, when a numbered file may have taken this one's place.
+        later = {series_of(save.path) for save in self._saves() if save.step is None and save not in saves}
+        is_known = len(saves) == 1 and series_of(saves[0].path) not in later
+        best = f"the script's best model, {saves[0].path}," if is_known else "the script's best model"
         if other := self._epochs.saved_differently:
             inform(f"{best} differs from that on {other}: compare their validation results. {where}")
         elif all(save.key for save in saves):

@@ -32,7 +32,7 @@ from pathlib import Path
 from types import CodeType
 from typing import IO, Any
 
-from adpsgd_node.resume.files.aside_file import Change, PathKind
+from adpsgd_node.resume.files.aside_file import Change, PathKind, copy_durably
 from adpsgd_node.resume.files.displaced_files import DisplacedFiles
 from adpsgd_node.resume.files.journal import KEPT_FOLDER, Journal, keep_beside
 from adpsgd_node.resume.files.model_files import head_of, is_cut_off, is_model, series_of
@@ -99,6 +99,8 @@ class KeptFiles:
         """The files that the script has changed since it joined, or since the reader has cleared this."""
         self.removed: set[str] = set()
         """The files that may be gone without the script's knowledge. If it removes one of them, that succeeds."""
+        self.renamed_best: dict[str, str] = {}
+        """For the file to which this start saves its best model, the file that has the model of the restored score."""
         self.before_access: Callable[[], None] = lambda: None
         """Is called before the script opens or changes a file, while files are protected."""
         self.before_undo: Callable[[Collection[str]], None] = lambda _: None
@@ -250,13 +252,25 @@ class KeptFiles:
 
     def before_read(self, path: str) -> None:
         """Bring a file back that the replay had created, as the script needs it."""
-        if self.withdrawn.bring_back(path):
-            self._add(path)
-            self.own.add(path)
+        if not self.withdrawn.bring_back(path):
+            return
+        has_best_model = self._give_best_model(path)
+        self._add(path)
+        self.own.add(path)
+        if not has_best_model:
             self.problems.append(
                 f"the script reads {path}, which it has written only while it replayed its trained epochs. If the "
                 "file depends on the model, it stems from the model at the restart"
             )
+
+    def _give_best_model(self, path: str) -> bool:
+        """Replace the replay's best model by the one from before the restart; return False for any other file."""
+        if (earlier := self.renamed_best.get(path)) is None or not os.path.isfile(earlier):
+            return False
+        with contextlib.suppress(OSError):
+            copy_durably(os.path.realpath(earlier), path)
+            return True
+        return False
 
     def opened(self, file: IO[Any], opened: OpenFile) -> None:
         """Note a file that the script has opened for writing, as it may keep a log open for the whole training."""

@@ -319,6 +319,42 @@ for at in range(6):
     assert not any(value.is_of_best for value in read_snapshot(desk.kept).values)
 
 
+def test_a_script_that_names_its_best_file_after_its_start_loads_the_earlier_best_model(desk: Desk) -> None:
+    source = f"""
+class Trainer:
+    def __init__(self): self.path, self.best = f"best-{{progress()}}.pt", 9
+    def save(self, loss, **options):
+        path = options.pop("path", self.path)
+        torch.save(loss, path)
+    def judge(self, loss):
+        if loss < self.best:
+            self.best = loss
+            self.save(loss)
+trainer = Trainer()
+{EPOCHS}    trainer.judge(validate())
+    if at == 8: note((trainer.best, torch.load(trainer.path)))
+"""
+    desk.start(source, stop=55)
+    assert desk.start(source, before=55) == [(0.5, 0.5)]
+    assert files() == {"best-0.pt": 0.5, "best-55.pt": 0.5}
+    assert not desk.warnings
+
+
+def test_a_link_to_the_best_model_that_the_replay_has_replaced_counts_as_unchanged(desk: Desk) -> None:
+    source = f"""
+best = 9
+{EPOCHS}    if (loss := validate()) < best:
+        best = loss
+        torch.save(loss, f"{{at}}.pt")
+        if os.path.lexists("best.pt"): os.remove("best.pt")
+        os.symlink(f"{{at}}.pt", "best.pt")
+note((best, torch.load("best.pt")))
+"""
+    desk.start(source, stop=55)
+    assert desk.start(source, before=55) == [(0.5, 0.5)]
+    assert not desk.warnings
+
+
 def test_a_cache_is_no_score(desk: Desk) -> None:
     source = """
 tables = {}

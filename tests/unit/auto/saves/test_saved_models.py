@@ -206,6 +206,19 @@ def test_the_last_model_is_not_recommended_over_the_scripts_best(script: Script,
     assert text.endswith("The run's last model, which may be worse than the best one, is in /out/model.safetensors")
 
 
+@pytest.mark.parametrize(("last", "is_named"), [("last.pt", True), ("500.pt", False)])
+def test_a_best_file_is_not_named_if_a_later_number_may_have_replaced_it(script: Script, last: str, is_named: bool):
+    script.saved.missed = SimpleNamespace(
+        may_lack_best=False, script_keeps_best=lambda has_saved: True, best_paths=lambda: [os.path.realpath("400.pt")]
+    )
+    script.agree_on_epoch(5)
+    torch.save(script.model.state_dict(), "400.pt")
+    script.train()
+    script.agree()
+    torch.save(script.model.state_dict(), last)
+    assert ("400.pt" in script.end()) == is_named
+
+
 def test_nodes_whose_statistics_have_changed_differently_do_not_have_the_same_best_model(script: Script) -> None:
     script.model.register_buffer("running_mean", torch.zeros(3))
 
