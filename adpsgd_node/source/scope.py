@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import CodeType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from adpsgd_node.source.formula import inlined, is_formula, is_pure, modulo_in
 from adpsgd_node.source.syntax import (
@@ -184,7 +184,7 @@ class _WithTrue(ast.NodeTransformer):
     def __init__(self, variable: str) -> None:
         self._variable = variable
 
-    def visit(self, node: ast.AST) -> ast.AST:
+    def visit(self, node: ast.AST) -> Any:
         if is_variable(node) and ast.unparse(node) == self._variable:
             return ast.copy_location(ast.Constant(True), node)
         return self.generic_visit(node)

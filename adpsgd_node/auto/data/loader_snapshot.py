@@ -26,7 +26,8 @@ _OF_ORDER = ("dataset", "sampler", "batch_sampler")
 class _Snapshot:
     def __init__(self, loader: DataLoader[Any], fields: dict[str, Any]) -> None:
         self.order = {name: fields.get(name) for name in _OF_ORDER}
-        self.copy = object.__new__(_with_plain_reads(type(loader)) if _redirects_reads(loader) else type(loader))
+        kind: Any = type(loader)
+        self.copy: DataLoader[Any] = object.__new__(_with_plain_reads(kind) if _redirects_reads(loader) else kind)
         vars(self.copy).update(fields, **{_SOURCE: _Source(loader), _SNAPSHOT: None})
 
     def __reduce__(self) -> Any:

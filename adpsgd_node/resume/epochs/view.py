@@ -51,7 +51,7 @@ MAX_CHILDREN = 128
 
 _BASIC = frozenset({*sys.stdlib_module_names, "torch", "numpy", "pandas", "accelerate"})
 """Libraries whose global variables are compared only if the loop assigns them. `Process` has their settings."""
-_FIELD_OF_TUPLE = type(namedtuple("_Named", "field").field)
+_FIELD_OF_TUPLE = type(vars(namedtuple("_Named", "field"))["field"])
 _VALUES = (
     *(type(None), numbers.Number, np.generic, str, bytes, range, slice, frozenset, enum.Enum, PurePath, re.Pattern),
     *(datetime.date, datetime.timedelta, torch.dtype, torch.device, np.dtype, types.CodeType),
