@@ -245,7 +245,7 @@ class ExchangeConfig:
     """Most exchanges started by peers that this node answers at a time, 1 or 2. Not for `d-psgd`."""
     exchanges_per_step: float | None = None
     """Exchanges that this node starts per training step, as far as the network and `--max-slowdown` allow; above 0, at
-    most 16. By default, a run with `--adascale` averages every 1 to 20 steps, as often as that pays, and other runs
+    most 16. By default, a run with `--adascale` averages every 1 to 200 steps, as often as that pays, and other runs
     start one exchange per step. Only for `ad-psgd`."""
     exchange_fraction: Share = 1.0
     """Part of the model, in whole chunks, that one exchange averages during training; the parts take turns. Above 0, at
