@@ -99,6 +99,8 @@ class KeptFiles:
         """The files that the script has changed since it joined, or since the reader has cleared this."""
         self.removed: set[str] = set()
         """The files that may be gone without the script's knowledge. If it removes one of them, that succeeds."""
+        self._arriving: set[str] = set()
+        """The targets of a renaming that is under way. All files of a folder are reported before any of them moves."""
         self.renamed_best: dict[str, str] = {}
         """For the file to which this start saves its best model, the file that has the model of the restored score."""
         self.before_access: Callable[[], None] = lambda: None
@@ -212,6 +214,9 @@ class KeptFiles:
                 self.changed[path] = None
                 self.on_change(change)
         with contextlib.ExitStack() as stack:
+            if source:
+                self._arriving.add(path)
+                stack.callback(self._arriving.discard, path)
             if is_undone:
                 stack.enter_context(self.journal.changing(path, change, is_draft=is_draft, is_known=is_known))
             yield
@@ -598,7 +603,7 @@ class KeptFiles:
     def _read_own(self) -> None:
         """Note the versions of the files that the script has finished writing."""
         if self.own.unread:
-            self.own.read(except_for={opened.path for opened in self.open_files.named()})
+            self.own.read(except_for=self._arriving | {opened.path for opened in self.open_files.named()})
         self.displaced.compare_rivals(except_for=self.own.unread)
 
     def _end_guard(self) -> None:

@@ -537,3 +537,13 @@ def test_a_kill_keeps_the_replays_best_model_as_its_score_is_unknown(start, tmp_
     start()
     assert torch.load("best.pt") == torch.load("last.pt") == "earlier"
     assert {path.name: torch.load(path) for path in (tmp_path / KEPT_FOLDER).glob("*/*")} == {"best.pt": "replayed"}
+
+
+def test_the_files_of_a_renamed_folder_stay_the_scripts_own(start) -> None:
+    files, names = start(skips=False), ("model.pt", "optimizer.pt", "trainer.pt")
+    os.mkdir("draft")
+    for name in names:
+        torch.save(torch.ones(3), f"draft/{name}")
+    os.replace("draft", "checkpoint")
+    paths = [os.path.realpath(f"checkpoint/{name}") for name in names]
+    assert all(files.own.is_unchanged(path) and files.own.has_saved_model(path) for path in paths)
