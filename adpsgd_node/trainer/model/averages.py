@@ -45,6 +45,8 @@ LEAST_CORRECTION = 0.01
 """
 IDLE_STEPS = 32
 """A twin that has not changed in so many first steps is read only once in so many."""
+FAST_UPDATES = 3
+"""Steps in a row with an update that is nearly a copy, which show an average whose decay still warms up."""
 UNEXPLAINED = 32
 """Number of changes after which a twin is given up, if most of its changes are no moves toward the weights."""
 SEARCH_EVERY_S, SEARCH_PART = 20.0, 0.002
@@ -251,6 +253,8 @@ class _Watched:
         """The rate of `repeat_update`; 0 for a twin that is left alone."""
         self._updated_at = 0
         """The step before which the last update was seen."""
+        self._fast_updates = 0
+        """The updates other than exact copies in the latest steps in a row. It stays once it is `FAST_UPDATES`."""
         self._rises: dict[str, float] = {}
         """How far each integer of the wrapper has risen since the last update."""
         self._counters: dict[str, int] = {}
@@ -265,7 +269,7 @@ class _Watched:
 
     @property
     def is_average(self) -> bool:
-        return self._rate > 0
+        return self._rate > 0 or self._fast_updates == FAST_UPDATES
 
     def took_model(self, *, at_join: bool) -> None:
         """Mark the twin as outdated, unless it is restored, by a checkpoint or by the script, or is in the model."""
@@ -437,6 +441,9 @@ class _Watched:
                 self._final_rate = rate
         elif not is_copy:
             self._final_rate = rate if now.step == self._updated_at + 1 else 0.0
+        if self._fast_updates < FAST_UPDATES:
+            earlier = self._fast_updates if now.step == self._updated_at + 1 else 0
+            self._fast_updates = earlier + (not is_copy)
         self._updated_at = now.step
         steady = {1, self._missing.gap} - {0}
         self._counters, self._rises = {name: int(rise) for name, rise in self._rises.items() if rise in steady}, {}

@@ -533,3 +533,17 @@ def test_the_average_of_a_script_with_all_iterations_gets_the_agreed_model(kind,
     run.advance(100)
     run.averages.agreed()
     assert torch.equal(average.result(), before) != moves
+
+
+@pytest.mark.parametrize(("rate", "every", "is_average"), [(0.95, 1, True), (1.0, 1, False), (0.95, 5, False)])
+def test_an_average_whose_decay_warms_up_is_told_from_a_copy(rate: float, every: int, is_average: bool) -> None:
+    run = Run()
+    kept = Lerp(run.model)
+    averages = run.join()
+
+    def update(run: Run) -> None:
+        for mean, now in kept.pairs(run) if not run.step % every else ():
+            mean.lerp_(now, rate)
+
+    run.train(update, until=30)
+    assert bool(averages.counterparts_in(kept.kept, is_proven=True)) == is_average
