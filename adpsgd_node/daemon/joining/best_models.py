@@ -254,7 +254,8 @@ class BestModels:
             self._warn_of_lost(first, "the average of all nodes' models")
             return None
         (best,) = choice.best
-        if best.key != first.key and best < first:
+        # A late script evaluates a kept model again, and so announces the same score with more samples.
+        if best.key != first.key and best.score < first.score:
             self._warn_of_lost(first, f"the model of {best.node}, which had the next best score", score=best.score)
         elif sum(other.key == best.key for other in self._run.state.best) > 1:
             self._log.info(

@@ -91,6 +91,16 @@ async def test_the_live_node_with_the_best_evaluation_chooses_for_all(
     assert "gone had the run's best model, but cannot send this model" in caplog.text
 
 
+async def test_a_later_evaluation_with_the_chosen_score_causes_no_warning(
+    group: DonorGroup, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, best = await owner(group, tmp_path, 2.0)
+    later = replace(GONE, score=best.score, samples=best.samples + 1)
+    node = joiner(group, tmp_path / best.node, run=Run(RunState(best=best_of([later, best]))), patience_s=LONG_S)
+    assert await node.choose() == best
+    assert "cannot send" not in caplog.text
+
+
 async def test_a_node_that_does_not_choose_in_time_is_passed_over_by_all(group: DonorGroup, tmp_path: Path) -> None:
     _, worse = await owner(group, tmp_path, 1.0)
     _, best = await owner(group, tmp_path, 2.0)
