@@ -402,7 +402,8 @@ class ModelUses:
         if is_shown:
             pause.had[is_average] = model
             loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)
-            self._explain(is_initial=model == _INITIAL)
+            if self._validated.get(pause.position, True):  # else the script only saves
+                self._explain(is_initial=model == _INITIAL)
         self._has_lacked_kept |= not (is_shown or is_average)
         self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
 
