@@ -13,6 +13,7 @@ from transformers.trainer_callback import EarlyStoppingCallback, PrinterCallback
 from adpsgd_node.integrations.paced_count import PacedCount
 from adpsgd_node.integrations.resumed_count import ResumedCount, stored_data
 from adpsgd_node.integrations.transformers_division import follows_metric
+from adpsgd_node.integrations.transformers_totals import TRL_TOKENS
 from adpsgd_node.resume.snapshot import MAX_FILE_BYTES, Value
 from adpsgd_node.source.loop_data import Role
 from adpsgd_node.system.patches import Patch
@@ -24,6 +25,7 @@ MAX_HISTORY_BYTES = MAX_FILE_BYTES // 4
 _SAVED_AT = ["transformers", "saved_at"]
 _HISTORY = ["transformers", "log_history"]
 _TOTALS = ["transformers", "totals"]
+_TRL_TOKENS = ["transformers", "trl_tokens"]
 _LOSSES = ["transformers", "losses"]
 """The sum of losses from which the Trainer computes `train_loss`, and the number of steps in that sum."""
 _BEST = ["transformers", "best"]
@@ -119,6 +121,8 @@ class TrainerMemory:
         state.log_history = self._stored(_HISTORY, state.log_history)
         vars(state).update(self._stored(_TOTALS, {}))
         self._trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen  # for the tokens per second
+        if (tokens := self._stored(_TRL_TOKENS, None)) is not None:
+            setattr(self._trainer, TRL_TOKENS, tokens)
         self._restore_losses(count)
         # Without the earlier best, forget that of repeated steps, too: it has no checkpoint.
         vars(state).update(self._stored(_BEST, {}) if self.knows_best else dict.fromkeys(self._fields(_OF_BEST)))
@@ -168,6 +172,7 @@ class TrainerMemory:
             Value(place=_SAVED_AT, role=Role.HISTORY.value, data=self.saved_at),
             Value(place=_HISTORY, role=Role.HISTORY.value, data=history_text),
             Value(place=_TOTALS, role=Role.HISTORY.value, data=_as_json(self._fields(_OF_TOTALS))),
+            Value(place=_TRL_TOKENS, role=Role.HISTORY.value, data=_as_json(getattr(self._trainer, TRL_TOKENS, None))),
             Value(place=_LOSSES, role=Role.HISTORY.value, data=_as_json(self._losses())),
             Value(place=_BEST, role=of_best.value, data=_as_json(self._fields(_OF_BEST))),
             Value(place=_PATIENCE, role=of_best.value, data=_as_json(waited)),

@@ -17,6 +17,7 @@ from transformers.trainer import Trainer
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.integrations.paced_count import PacedCount
 from adpsgd_node.integrations.transformers_division import counts_own_calls, divide_trainer, methods_of_step
+from adpsgd_node.integrations.transformers_totals import StepTotals
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies
@@ -66,6 +67,7 @@ class PacedTrainer:
         self._division = divide_trainer(trainer, loop)
         self._omits_training_step = _cannot_repeat_step(trainer, loop)
         self._copies = BatchCopies()
+        self._totals = StepTotals(trainer)
         self._items: Any = None
         """The tokens by which the model has divided the loss of the last real step."""
         self._loss: Any = 0.0
@@ -188,6 +190,7 @@ class PacedTrainer:
 
     def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *given: Any, **named: Any) -> Any:
         self._asks_for_batches = True
+        self._totals.begin_step()
         division, end = self._division, self._epoch_end
         can_repeat = self._has_epoch_begun_pass and self._copies.has_batch
         turn = self._paced.begin_step(self._trainer.state.global_step, end=end, can_repeat=can_repeat)
@@ -219,6 +222,15 @@ class PacedTrainer:
     def _is_divided(self) -> bool:
         return self._division is not None and self._division.weight != 1 and not self._dry_batches
 
+    @property
+    def _weight_in_totals(self) -> float:
+        """The micro-batches of one machine for which each one of the present step stands."""
+        if self._is_uncounted:
+            return 0.0
+        if self._division is None or self._division.weight == 1:
+            return 1.0
+        return self._whole / self._dry_batches if self._dry_batches else self._division.weight
+
     def _training_step(self, *given: Any, **named: Any) -> Any:
         step = self._own["training_step"]
         if not self._asks_for_batches:
@@ -247,6 +259,7 @@ class PacedTrainer:
         self.has_own_loop = not self._asks_for_batches
         if not self.has_own_loop:
             self._settle_count(state)
+            self._totals.end_step(self._weight_in_totals)
         ends_epoch = not self.has_own_loop and 0 < self._epoch_end <= state.global_step
         if ends_epoch:
             self._paced.end_pass()

@@ -114,6 +114,27 @@ def test_the_steps_of_transformers_have_one_machines_gradient_counter_and_logs(r
     assert (type(saved), saved, type(trainer)) == (int, WHOLE, transformers.Trainer)
 
 
+def test_the_totals_of_divided_steps_are_those_of_one_machine(run, tmp_path) -> None:
+    class Counting(transformers.Trainer):
+        """Counts its tokens as the Trainers of TRL do."""
+
+        _total_train_tokens = 0
+
+        def compute_loss(self, *given: Any, **named: Any) -> Any:
+            self._total_train_tokens += 3
+            return super().compute_loss(*given, **named)
+
+        def floating_point_ops(self, inputs: Any) -> int:
+            return 30
+
+    run(target_samples=5 * WHOLE)
+    trainer = trainer_of(tmp_path, model := Rows(), Notes(), max_steps=5)
+    trainer.__class__ = Counting
+    trainer.train()
+    assert len(model.steps) > 5, "some steps were not counted"
+    assert (trainer._total_train_tokens, trainer.state.total_flos) == (5 * WHOLE * 3, 5 * WHOLE * 30)
+
+
 def test_a_trainer_whose_micro_batches_belong_together_is_not_divided_and_says_why(run, tmp_path, said) -> None:
     class Generating(transformers.Trainer):
         calls = 0

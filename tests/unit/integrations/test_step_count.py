@@ -11,7 +11,7 @@ from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 
 from adpsgd_node.integrations import lightning, transformers
 from adpsgd_node.model_buffer.header import DataParallelRank
@@ -91,6 +91,20 @@ def test_the_mean_loss_is_that_of_all_starts(train, monkeypatch, stop_at, kept):
     state = train(daemon={"samples_before": 10 * kept})
     mean = (2 * stop_at + 40 - stop_at) / 40
     assert state.log_history[-1]["train_loss"] == pytest.approx(mean, abs=0.08)  # a kill loses the unlogged steps
+
+
+def test_the_count_of_tokens_that_trl_logs_goes_on(train, monkeypatch):
+    totals, compute_loss = [], Trainer.compute_loss
+
+    def counting(trainer, *given, **named):
+        trainer._total_train_tokens = getattr(trainer, "_total_train_tokens", 0) + 1
+        totals.append(trainer._total_train_tokens)
+        return compute_loss(trainer, *given, **named)
+
+    monkeypatch.setattr(Trainer, "compute_loss", counting)
+    train(stop_at=20)
+    train(daemon={"samples_before": 200})
+    assert totals == list(range(1, 41))
 
 
 def test_the_mean_loss_is_right_where_the_trainer_divides_it_by_all_steps(train, monkeypatch):
