@@ -52,8 +52,12 @@ class LoopVariables:
         self._scores = scores
         self._first_items: dict[Place, list[int] | None] = {} if earlier is None else earlier._first_items
         """The result of `_items_of` for each variable at the script's first step."""
+        self._first_shapes: dict[Place, tuple[int, ...] | None] = {} if earlier is None else earlier._first_shapes
+        """The same for `_table_shape`."""
         if earlier is None:
-            self._first_items.update((one.place, _items_of(value)) for one, value in data.variables(Places()))
+            for variable, value in data.variables(Places()):
+                self._first_items[variable.place] = _items_of(value)
+                self._first_shapes[variable.place] = _table_shape(value)
 
     def capture(self) -> list[Value]:
         """Return the present values. Scores come first and long lists last, in case not all of them fit."""
@@ -165,14 +169,18 @@ class LoopVariables:
         """Return whether a value is seen to hold nothing of the training, whatever the source suggests.
 
         That is true of an iterator, and of a list that is as the script's setup has made it, such as its optimizers.
+        It is also true of a table that the script replaces by one of the same shape, as when it shuffles its data.
         """
+        shape = _table_shape(value)
+        if shape is not None and not variable.in_place and shape == self._first_shapes.get(variable.place):
+            return variable.role is Role.HISTORY
         items = _items_of(value)
         return isinstance(value, Iterator) or (items is not None and items == self._first_items.get(variable.place))
 
     def _is_missed(self, variable: Variable, value: Any) -> bool:
         """Return whether the user must hear that a value cannot be kept: it is a history, or goes with a score."""
         if variable.role is not Role.DECIDED:
-            return variable.role is not Role.OTHER and (_length(value) > 0 or type(value).__name__ == "DataFrame")
+            return variable.role is not Role.OTHER and (_length(value) > 0 or _table_shape(value) is not None)
         return self._is_model(value) or not (callable(value) or isinstance(value, torch.optim.Optimizer))
 
     def _is_model(self, value: Any) -> bool:
@@ -226,6 +234,11 @@ def _items_of(value: Any) -> list[int] | None:
         return None
     has_data = any(issubclass(type(item), (*CONTAINERS, tuple, torch.Tensor, np.ndarray)) for item in value)
     return None if has_data else list(map(id, value))
+
+
+def _table_shape(value: Any) -> tuple[int, ...] | None:
+    """Return the rows and columns of a DataFrame; None for other values."""
+    return tuple(getattr(value, "shape", ())) if type(value).__name__ == "DataFrame" else None
 
 
 def _has_arrays(value: Any, depth: int = 0) -> bool:

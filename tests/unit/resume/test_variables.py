@@ -62,3 +62,11 @@ def test_a_history_is_not_restored_without_another_of_the_same_epochs(machine: M
     source = script("losses, guesses = [], []", after, "losses == [row[0] for row in guesses]")
     assert set(seen_after_replay(machine, source)) == {True}
     assert "`losses` changes together with `guesses`" in machine.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("change", "warnings"), [("table.sample(frac=1).reset_index(drop=True)", 0), ("pandas.concat([table, table])", 1)]
+)
+def test_only_a_table_that_grows_is_missed_as_a_history(machine: Machine, change: str, warnings: int) -> None:
+    seen_after_replay(machine, script("import pandas\ntable = pandas.DataFrame({'x': [1, 2]})", f"table = {change}"))
+    assert ["`table` holds a DataFrame" in text for text in machine.warnings] == [True] * warnings
