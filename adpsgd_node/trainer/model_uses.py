@@ -317,6 +317,8 @@ class ModelUses:
             )
             if steps:
                 fill(self._replica.exchanged, weights, self._starts, read_vector(path, self._layout.elements))
+                for listener in self._agreement.on_agreed_average:
+                    listener(number, weights)
             path.unlink(missing_ok=True)
         except (OSError, CheckpointError):  # the script validates its own average; checkpoints report a full disk
             return 0

@@ -8,6 +8,8 @@ from itertools import islice
 import torch
 from torch import Tensor, nn
 
+from adpsgd_node.trainer.agreement.flat_weights import Counterparts
+
 MAX_OBJECTS = 20_000
 """Most objects of a checkpoint that are searched."""
 ELEMENTS = 256
@@ -17,11 +19,17 @@ ELEMENTS = 256
 class AgreedWeights:
     """Has samples of a model's first, middle and last trained parameter, from the moment of its creation."""
 
-    def __init__(self, model: nn.Module, frozen: Collection[int] = ()) -> None:
-        """frozen: the `id` of each parameter that is not trained, although it requires a gradient."""
+    def __init__(self, model: nn.Module, frozen: Collection[int] = (), average: Counterparts | None = None) -> None:
+        """Take the samples.
+
+        frozen: the `id` of each parameter that is not trained, although it requires a gradient.
+        average: the tensors of a moving average, which are sampled in place of the model's.
+        """
         named = model.named_parameters()
         trained = [(name, weight) for name, weight in named if weight.requires_grad and id(weight) not in frozen]
-        chosen = [*trained[:1], *trained[len(trained) // 2 :][:1], *trained[-1:]]
+        chosen: list[tuple[str, Tensor]] = [*trained[:1], *trained[len(trained) // 2 :][:1], *trained[-1:]]
+        if average is not None:
+            chosen = [(name, average[id(weight)]) for name, weight in chosen if id(weight) in average]
         self._samples = {f".{name}": (weight.shape, _sample(weight)) for name, weight in chosen if _is_plain(weight)}
 
     def are_in(self, content: object) -> bool:

@@ -5,16 +5,25 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Collection
+from typing import NamedTuple
 
 import torch
 from torch import nn
 
 from adpsgd_node.auto.saves.agreed_weights import AgreedWeights
+from adpsgd_node.trainer.agreement.flat_weights import Counterparts
 from adpsgd_node.trainer.agreement.requests import AgreedModel
 from adpsgd_node.trainer.loop import Loop
 
 MAX_MODELS = 1024
 """Most agreed models that are remembered, each by a few hundred of its values."""
+
+
+class _AgreedAverage(NamedTuple):
+    key: int
+    step: int
+    """The node's step at the agreement."""
+    weights: AgreedWeights
 
 
 class EpochModels:
@@ -31,13 +40,25 @@ class EpochModels:
         self._agreed = deque[tuple[int, AgreedWeights]](maxlen=MAX_MODELS)
         self._statistics = 0
         """The checksum of the model's running statistics that goes with the latest key."""
+        self._average: _AgreedAverage | None = None
         loop.agreement.on_agreed.append(self._note)
+        loop.agreement.on_agreed_average.append(self._note_average)
 
     def present_key(self, content: object = None) -> int:
         """Return the key of the agreed model that the script has at present; 0 if it has none.
 
-        content: what the script saves. The key is also 0 if that has other weights, such as a moving average.
+        content: what the script saves. The key is also 0 if that has other weights, unless these are a moving average
+            on which the nodes have agreed.
         """
+        return self._key_of_present_model(content) or self._key_of_present_average(content)
+
+    def _key_of_present_average(self, content: object) -> int:
+        average = self._average
+        if content is None or average is None or average.step != self._loop.host.header.step:
+            return 0
+        return average.key if average.weights.are_in(content) else 0
+
+    def _key_of_present_model(self, content: object) -> int:
         if self._loop.agreement.model is None or not self._agreed:
             return 0
         key, weights = self._agreed[-1]
@@ -65,6 +86,10 @@ class EpochModels:
         self.alike_nodes = agreed.nodes if agreed.is_final and not agreed.saved_differently else 0
         self._agreed.append((agreed.key, AgreedWeights(self._model, self._frozen)))
         self._statistics = _checksum_of_statistics(self._model)
+
+    def _note_average(self, key: int, tensors: Counterparts) -> None:
+        weights = AgreedWeights(self._model, self._frozen, tensors)
+        self._average = _AgreedAverage(key, self._loop.host.header.step, weights)
 
 
 def _checksum_of_statistics(model: nn.Module) -> int:

@@ -21,6 +21,7 @@ from adpsgd_node.core.agreement.budget import PLANNED_ROUNDS
 from adpsgd_node.core.agreement.message import FINAL_ROUND, KeptModel, round_at
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.model_buffer.header import Header, count_nodes
+from adpsgd_node.trainer.agreement.flat_weights import Counterparts
 from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.ranks.meeting import Meeting
@@ -63,6 +64,8 @@ class Agreements:
         """Whether the nodes keep as many models as they can, so that the scripts may hold further ones."""
         self.on_agreed: list[Callable[[AgreedModel], None]] = []
         """Called on rank 0 when the script's model has become one that all scripts have at this position."""
+        self.on_agreed_average: list[Callable[[int, Counterparts], None]] = []
+        """The same for a moving average, with the number of its round and its tensors."""
         self.saved: Callable[[], int] = lambda: 0
         """Returns a digest of the models that the script has in its files, which the final round compares."""
         self._host = host

@@ -29,7 +29,7 @@ class Script:
     def __init__(self) -> None:
         self.model, self.saved = nn.Linear(5, 3), saved_models.SavedModels()
         self.node = SimpleNamespace(step=7, _result=None, _on_agreed=[], progress=SimpleNamespace(fraction=1.0))
-        self.agreement = SimpleNamespace(on_agreed=[], model=None, is_on=True)
+        self.agreement = SimpleNamespace(on_agreed=[], on_agreed_average=[], model=None, is_on=True)
         self.node._loop = SimpleNamespace(agreement=self.agreement, place=SimpleNamespace(earlier_steps=0))
         self.said: list[str] = []
         self.has_loaded = False
@@ -100,6 +100,21 @@ def test_a_model_from_before_the_agreement_is_named_with_the_runs_file(script: S
     assert said.startswith("notice" if way == "pickle" else "warning")
     assert str(Path.cwd() / "last") in said
     assert said.endswith("this node's own model. The run's model is in /out/model.safetensors")
+
+
+@pytest.mark.parametrize("way", ["state", "module", "buffer"])
+@pytest.mark.parametrize("saved", ["agreed", "changed", "after a step"])
+def test_a_moving_average_on_which_the_nodes_have_agreed_is_not_the_nodes_own(
+    script: Script, way: str, saved: str
+) -> None:
+    average, header = nn.Linear(5, 3), SimpleNamespace(step=7)
+    script.node._loop.host = SimpleNamespace(header=header)
+    for agreed in script.agreement.on_agreed_average:
+        agreed(9, dict(zip(map(id, script.model.parameters()), average.parameters(), strict=True)))
+    average.weight.data.add_(saved == "changed")
+    header.step += saved == "after a step"
+    WAYS[way](average.half())
+    assert ("own model" in script.end()) == (saved != "agreed")
 
 
 @pytest.mark.parametrize("way", WAYS)
