@@ -167,8 +167,9 @@ class ModelUses:
 
     def _all_ranks_come(self, pause: _Pause, site: Site) -> bool:
         """Return whether all ranks make this validation, so that they can get another model together."""
-        meeting, number = self._loop.host.agreement.meeting, round_at(pause.position, earlier=min(1, pause.rounds))
-        return meeting is not None and self._loop.nodes() > 1 and meeting.all_come(number, site)
+        all_come = self._loop.host.agreement.all_ranks_come
+        number = round_at(pause.position, earlier=min(1, pause.rounds))
+        return all_come is not None and self._loop.nodes() > 1 and all_come(number, site)
 
     def _weights_of(self, module: nn.Module) -> Counterparts | None:
         """Return `_MODEL` for the model or a part of it, the tensors of a moving average, or else None."""

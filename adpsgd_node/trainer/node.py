@@ -788,7 +788,7 @@ class Node:
             requests=Requests(self._header, self._daemon_wait, self._wake_daemon, ELEMENT_BYTES * layout.elements)
             if leads
             else None,
-            meeting=None if self._group is None or self._group.sharded else self._group.meeting,
+            all_ranks_come=None if self._group is None or self._group.sharded else self._group.meeting.all_come,
             without_steps=lambda: self._strategy.without_steps(),
             uninterrupted=lambda: self._exit_handlers.uninterrupted(),
             set_batch_counters=self._frozen.set_batch_counters,

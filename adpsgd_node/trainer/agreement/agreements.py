@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
@@ -24,7 +24,6 @@ from adpsgd_node.model_buffer.header import Header, count_nodes
 from adpsgd_node.trainer.agreement.flat_weights import Counterparts
 from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
 from adpsgd_node.trainer.device.replica import Replica
-from adpsgd_node.trainer.ranks.meeting import Meeting
 from adpsgd_node.trainer.reporting.warning import inform
 
 LATE_STEPS = 4
@@ -42,8 +41,8 @@ class AgreementHost:
     replica: Replica
     requests: Requests | None
     """None on ranks other than 0."""
-    meeting: Meeting | None
-    """None for a single rank, and for a sharded model, whose weights must not change once a call has begun."""
+    all_ranks_come: Callable[[int, Hashable], bool] | None
+    """`Meeting.all_come`; None for one rank, and for a sharded model, whose weights must not change within a call."""
     without_steps: Callable[[], AbstractContextManager[None]]
     """Returns a block in which rank 0 can publish a sharded model, although the ranks make no steps."""
     uninterrupted: Callable[[], AbstractContextManager[None]]
