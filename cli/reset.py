@@ -12,10 +12,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from adpsgd_node.checkpoint.lease import Claim
+from adpsgd_node.checkpoint.folders.lease import Claim
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder, leased_folders, read_folder, reset_run
+from adpsgd_node.checkpoint.folders.stored_progress import progress_of
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
-from adpsgd_node.checkpoint.run_folder import RunFolder, leased_folders, read_folder, reset_run
-from adpsgd_node.checkpoint.stored_progress import progress_of
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.joining.mismatch import OTHER_RUN_PREFIX
 from adpsgd_node.core.membership.member import Phase

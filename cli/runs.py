@@ -15,7 +15,7 @@ from adpsgd_node.config import compose, config_path
 from adpsgd_node.errors import AdpsgdError, CheckpointError
 
 if TYPE_CHECKING:  # imports numpy, which only a running command needs
-    from adpsgd_node.checkpoint.run_folder import RunFolder
+    from adpsgd_node.checkpoint.folders.run_folder import RunFolder
 
 DEFAULT_FOLDER = Path("runs")
 """Where `up` writes by default."""
@@ -40,7 +40,7 @@ def list_runs(
     if context.invoked_subcommand is not None:
         context.default_map = {"reset": {"folder": folder}}  # `--folder` may also stand before `reset`
         return
-    from adpsgd_node.checkpoint.run_folder import last_training
+    from adpsgd_node.checkpoint.folders.run_folder import last_training
 
     found = list(map(last_training, _find_run_folders(folder)))
     if as_json:
@@ -99,7 +99,7 @@ def reset(
 
 
 def _find_run_folders(folder: Path) -> list[RunFolder]:
-    from adpsgd_node.checkpoint.run_folder import find_folders
+    from adpsgd_node.checkpoint.folders.run_folder import find_folders
 
     def refused(error: CheckpointError) -> None:
         print(f"adpsgd-node: skipped, as a node that uses this folder does too: {error}", file=sys.stderr)
@@ -112,7 +112,7 @@ def _find_run_folders(folder: Path) -> list[RunFolder]:
 
 def _row(entry: RunFolder) -> dict[str, str]:
     """Return what `runs` shows of one folder."""
-    from adpsgd_node.checkpoint.stored_progress import progress_of
+    from adpsgd_node.checkpoint.folders.stored_progress import progress_of
 
     plain = _to_json(entry)
     model = "-" if entry.model is None else "yes" if plain["model_samples"] >= entry.samples else "older"

@@ -13,7 +13,7 @@ from typing import Any
 
 from adpsgd_node.checkpoint.disk import read_small, reading
 from adpsgd_node.checkpoint.json_fields import JsonFields
-from adpsgd_node.checkpoint.stored_model import PRETRAINED_FILES
+from adpsgd_node.checkpoint.models.stored_model import PRETRAINED_FILES
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.run.best import MAX_KEY, Best, Choice, best_of

@@ -7,7 +7,7 @@
         beside.json       has those of further files, which the manifest cannot list; may be missing
     .tmp-8a1f.../         a checkpoint being written; renamed to its number once all its files are synced
     .trainer/             here the trainer writes its part, which is then moved into the checkpoint
-    .lease-000001, .lock  keep the folder for the daemon that writes here (`lease.py`)
+    .lease-000001, .lock  keep the folder for the daemon that writes here (`folders/lease.py`)
 
 A checkpoint is used if its manifest is valid and belongs to this run and model, and its files have the sizes and
 digests in the manifest. Any other is reported with its path and the reason, and the one before it is tried.
@@ -27,7 +27,7 @@ from typing import TypeVar
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.disk import FileWriter
 from adpsgd_node.checkpoint.extra_files import SPEC_FILE
-from adpsgd_node.checkpoint.lease import Claim, Lease
+from adpsgd_node.checkpoint.folders.lease import Claim, Lease
 from adpsgd_node.checkpoint.manifest import (
     LIST_FILE,
     MANIFEST_FILE,

@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from adpsgd_node.checkpoint.address_file import write_address
-from adpsgd_node.checkpoint.run_folder import leased_folders
+from adpsgd_node.checkpoint.folders.address_file import write_address
+from adpsgd_node.checkpoint.folders.run_folder import leased_folders
 from adpsgd_node.checkpoint.store import claim_folder
 from adpsgd_node.config import supports_control_sequences, wants_color
 from adpsgd_node.daemon.config.credentials import credentials_of, open_secrets, read_token

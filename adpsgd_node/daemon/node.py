@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from adpsgd_node.checkpoint.extra_files import SAMPLES_FILE, SPEC_FILE, encode_samples, encode_specs
+from adpsgd_node.checkpoint.folders.trainings import model_path
+from adpsgd_node.checkpoint.models.stored_model import written_path
 from adpsgd_node.checkpoint.run_file import RUN_FILE, encode_run
-from adpsgd_node.checkpoint.stored_model import written_path
-from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.encounters import Encounters
 from adpsgd_node.core.exchange.frame import DeclineReason, ReconcileEnd, Role

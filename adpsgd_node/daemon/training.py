@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.core.joining.run_data import RunData
 from adpsgd_node.core.joining.setup import NO_SETUP, Setup, differences
 from adpsgd_node.core.rate_history import RateHistory

@@ -29,7 +29,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.common import NewNumbers, OwnBestWarning, epoch_samples, follow_loader

@@ -19,7 +19,7 @@ from typing import Any
 from transformers.trainer import Trainer
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, TrainerCallback
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.pace import LEAST_SPREAD
 from adpsgd_node.core.loop.steps import Meaning, RunSteps

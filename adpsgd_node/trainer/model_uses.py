@@ -30,7 +30,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from adpsgd_node.checkpoint.kept_file import (
+from adpsgd_node.checkpoint.models.kept_file import (
     AVERAGE_FILE,
     FETCHED_FILE,
     INITIAL_FILE,

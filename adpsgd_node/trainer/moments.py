@@ -19,8 +19,8 @@ from safetensors import SafetensorError, safe_open
 from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import FLOATS, StoredEntry
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.system.utf8 import utf8_path

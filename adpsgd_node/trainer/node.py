@@ -25,8 +25,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from adpsgd_node.checkpoint.best_file import evaluator_of
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.models.best_file import evaluator_of
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.rate_scale import rate_scale
 from adpsgd_node.core.run.epoch_spans import EpochSpan

@@ -254,7 +254,7 @@ class Ready:
     port: Annotated[int, at_most(MAX_PORT)] = 0
     """Port where the trainer listens for those of other nodes; 0: it does not."""
     rest: Annotated[bytes, Rule(_read_rest)] = b""
-    """The model's tensors that are not in `Attach`, as a `checkpoint.frozen_file`; empty: none."""
+    """The model's tensors that are not in `Attach`, as a `checkpoint.models.frozen_file`; empty: none."""
     compared: Annotated[Mapping[str, bytes], digests(MAX_TENSORS)] = field(default_factory=dict)
     """Digests by name of those of them that must be equal on all nodes."""
     adopt_frozen: bool = False

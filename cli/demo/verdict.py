@@ -15,7 +15,7 @@ from adpsgd_cli.demo.cluster import Cluster, NodeProcess
 from adpsgd_cli.demo.history import ProgressHistory
 from adpsgd_cli.demo.plan import DemoPlan
 from adpsgd_cli.node.status_view import number
-from adpsgd_node.checkpoint.stored_model import read_metadata, read_tensors
+from adpsgd_node.checkpoint.models.stored_model import read_metadata, read_tensors
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.settings.setting import choice
 

@@ -14,7 +14,7 @@ from adpsgd_cli.doctor.port import ConnectionListener, check_name, check_ports
 from adpsgd_cli.doctor.reachability import check_reachability, measure
 from adpsgd_cli.doctor.seed import SeedNode, ask_seeds
 from adpsgd_node.checkpoint.extra_files import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
-from adpsgd_node.checkpoint.run_folder import find_folders
+from adpsgd_node.checkpoint.folders.run_folder import find_folders
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.errors import CheckpointError

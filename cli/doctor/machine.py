@@ -17,7 +17,7 @@ import psutil
 from rich.filesize import decimal
 
 from adpsgd_cli.doctor.finding import CheckResult, Severity
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
+from adpsgd_node.checkpoint.folders.run_folder import CHECKPOINTS
 from adpsgd_node.core.tensor import TensorSpec
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.gain.outer_momentum import BYTES_PER_PARAMETER

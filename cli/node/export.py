@@ -17,7 +17,7 @@ from adpsgd_node.settings.quantity import Seconds
 from adpsgd_node.text import join_names
 
 if TYPE_CHECKING:  # only a running command needs it
-    from adpsgd_node.checkpoint.run_folder import RunFolder
+    from adpsgd_node.checkpoint.folders.run_folder import RunFolder
 
 DEFAULT_TIMEOUT_S = 600.0
 _MISSING = "these tensors are missing from the file, as only the training scripts have them"
@@ -105,7 +105,7 @@ def _of_last_ended(selector: NodeSelector) -> RunFolder | None:
 
 def _in_folder(selector: NodeSelector, top: Path) -> RunFolder | None:
     """Return the matching output folder at or below `top` that is furthest in its run. Raises `ExportError`."""
-    from adpsgd_node.checkpoint.run_folder import find_folders, last_training
+    from adpsgd_node.checkpoint.folders.run_folder import find_folders, last_training
     from adpsgd_node.resume.training_folders import later_numbers
 
     try:
@@ -127,7 +127,7 @@ def _in_folder(selector: NodeSelector, top: Path) -> RunFolder | None:
 
 def _export_stopped(folder: RunFolder, output: Path | None) -> None:
     """Write the model of the folder's newest checkpoint that is intact. Raises `ExportError`."""
-    from adpsgd_node.checkpoint.checkpoint_export import export_checkpoint
+    from adpsgd_node.checkpoint.models.checkpoint_export import export_checkpoint
     from adpsgd_node.checkpoint.store import Store
     from adpsgd_node.daemon.export.export import check_output_path
 

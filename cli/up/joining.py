@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from adpsgd_node.checkpoint.folders.run_folder import record_of
 from adpsgd_node.checkpoint.run_file import RunRecord
-from adpsgd_node.checkpoint.run_folder import record_of
 from adpsgd_node.config import JOIN_VARIABLE, compose, given_settings, join_text, mapped_address, runtime_dir
 from adpsgd_node.daemon.config.credentials import credentials_of, open_files
 from adpsgd_node.daemon.config.join_token import MAX_TOKEN_LENGTH, JoinToken, decode_token, has_token

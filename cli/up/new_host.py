@@ -21,9 +21,9 @@ from pathlib import Path
 
 from adpsgd_cli.up.joining import last_host, store_name
 from adpsgd_cli.up.stored_node import Answers, StoredNode, ask_running, find_nodes
-from adpsgd_node.checkpoint.continuation import copy_training
-from adpsgd_node.checkpoint.lease import WATCH_S, Claim
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, RunFolder, read_folder
+from adpsgd_node.checkpoint.folders.continuation import copy_training
+from adpsgd_node.checkpoint.folders.lease import WATCH_S, Claim
+from adpsgd_node.checkpoint.folders.run_folder import CHECKPOINTS, RunFolder, read_folder
 from adpsgd_node.config import runtime_dir
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.control.node_files import socket_path

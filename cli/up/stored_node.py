@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from adpsgd_cli.up.joining import last_host
-from adpsgd_node.checkpoint.address_file import read_address
-from adpsgd_node.checkpoint.run_folder import RunFolder, read_folder
+from adpsgd_node.checkpoint.folders.address_file import read_address
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder, read_folder
 from adpsgd_node.core.joining.adoption import is_other_start
 from adpsgd_node.daemon.config.credentials import credentials_of
 from adpsgd_node.daemon.config.settings import NodeConfig

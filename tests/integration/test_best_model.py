@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE
 from adpsgd_node.checkpoint.run_file import read_run
 from adpsgd_node.core.membership.member import MemberState, Phase
 from adpsgd_node.errors import NameInUseError

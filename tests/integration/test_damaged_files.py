@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from adpsgd_node.checkpoint.stored_model import files_of
+from adpsgd_node.checkpoint.models.stored_model import files_of
 from adpsgd_node.daemon.control.admin import request_checkpoint
 from support import keeping_trainer
 from support.node_process import PATIENCE_S, NodeProcess, Nodes

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, read_tensors
+from adpsgd_node.checkpoint.models.stored_model import files_of, read_metadata, read_tensors
 from adpsgd_node.core.membership.member import Phase
 from support.command import command
 from support.node_process import NodeProcess, Nodes, phase_of

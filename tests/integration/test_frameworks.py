@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from adpsgd_node.checkpoint.stored_model import files_of
+from adpsgd_node.checkpoint.models.stored_model import files_of
 from support.node_process import NodeProcess, Nodes
 
 PAGE = Path(__file__).parents[2] / "docs/reference/trainers.md"

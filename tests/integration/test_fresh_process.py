@@ -12,7 +12,7 @@ import signal
 
 import pytest
 
-from adpsgd_node.checkpoint.stored_model import read_tensors
+from adpsgd_node.checkpoint.models.stored_model import read_tensors
 from adpsgd_node.daemon.config.settings import UNFINISHED_EXIT_CODE
 from support.node_process import NodeProcess, Nodes, trainer
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from adpsgd_node.checkpoint.run_folder import move_aside
+from adpsgd_node.checkpoint.folders.run_folder import move_aside
 from adpsgd_node.daemon.control.admin import request_checkpoint
 from adpsgd_node.errors import ConfigError
 from support import resuming_script

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.run_folder import read_folder
+from adpsgd_node.checkpoint.folders.run_folder import read_folder
 from support.node_process import NodeProcess, Nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 AS_HOST = """
 import socket
 socket.gethostname = lambda: {host!r}
-from adpsgd_node.checkpoint import lease
+from adpsgd_node.checkpoint.folders import lease
 lease.EXPIRES_S = lease.WATCH_S
 from adpsgd_cli.main import main
 main()

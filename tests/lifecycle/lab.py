@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_folder import find_folders, reset_run
+from adpsgd_node.checkpoint.folders.run_folder import find_folders, reset_run
 from lifecycle import script as user_script
 from lifecycle.host import Host, Life
 from lifecycle.ledger import Finding, Folder, Kept, Ledger, less

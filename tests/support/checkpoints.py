@@ -13,7 +13,7 @@ import pytest
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint import store as store_module
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, TRAINER_FILE, KnownMember, Manifest
-from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
+from adpsgd_node.checkpoint.models.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.core.tensor import Segment, TensorSpec

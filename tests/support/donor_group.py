@@ -9,8 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.relay import call_address

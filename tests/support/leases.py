@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from adpsgd_node.checkpoint import lease, lease_holder
+from adpsgd_node.checkpoint.folders import lease, lease_holder
 
 
 class Clock:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.core.tensor import FrozenDigests
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.tensors.inventory import take_inventory

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 
 
 @dataclass(frozen=True, slots=True)

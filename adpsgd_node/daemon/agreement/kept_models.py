@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.kept_file import (
+from adpsgd_node.checkpoint.models.kept_file import (
     FETCHED_FILE,
     MAX_HEADER_BYTES,
     kept_folder,

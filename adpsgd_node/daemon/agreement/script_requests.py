@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.kept_file import AVERAGE_FILE, read_vector, write_vector
+from adpsgd_node.checkpoint.models.kept_file import AVERAGE_FILE, read_vector, write_vector
 from adpsgd_node.core.agreement.budget import Allowance
 from adpsgd_node.core.agreement.message import (
     CALL_S,

@@ -26,7 +26,6 @@ from adpsgd_node.checkpoint.extra_files import (
     encode_extra_samples,
     encode_outbound,
 )
-from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE, REST_FILE, FrozenTensors
 from adpsgd_node.checkpoint.manifest import (
     MAX_HINTS,
     MAX_TEXT_LENGTH,
@@ -36,8 +35,9 @@ from adpsgd_node.checkpoint.manifest import (
     Manifest,
     StoredFile,
 )
-from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.models.frozen_file import LOCAL_FILE, REST_FILE, FrozenTensors
+from adpsgd_node.checkpoint.models.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.store import Checkpoint, Draft, Store
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.membership.member import Member

@@ -11,10 +11,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-from adpsgd_node.checkpoint.from_model import FinishedModel, checkpoint_from_model
-from adpsgd_node.checkpoint.lease import Lease
+from adpsgd_node.checkpoint.folders.lease import Lease
+from adpsgd_node.checkpoint.folders.run_folder import leased_folders
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
-from adpsgd_node.checkpoint.run_folder import leased_folders
+from adpsgd_node.checkpoint.models.from_model import FinishedModel, checkpoint_from_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store, claim_folder
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext, TrainerWait

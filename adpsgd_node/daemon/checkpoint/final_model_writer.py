@@ -18,11 +18,11 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.best_file import copy_best
-from adpsgd_node.checkpoint.frozen_file import verify_frozen
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import final_model_metadata
-from adpsgd_node.checkpoint.stored_model import path_without_overwrite
+from adpsgd_node.checkpoint.models.best_file import copy_best
+from adpsgd_node.checkpoint.models.frozen_file import verify_frozen
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
+from adpsgd_node.checkpoint.models.stored_model import path_without_overwrite
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import ModelContext
 from adpsgd_node.daemon.runtime.task import check_disk_answers, clean_up, in_thread
 from adpsgd_node.errors import CheckpointError

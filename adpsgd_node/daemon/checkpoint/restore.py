@@ -21,20 +21,20 @@ from adpsgd_node.checkpoint.extra_files import (
     decode_samples,
     with_extra_samples,
 )
-from adpsgd_node.checkpoint.from_model import DTYPES_KEY
-from adpsgd_node.checkpoint.frozen_file import (
+from adpsgd_node.checkpoint.manifest import Manifest
+from adpsgd_node.checkpoint.model_file import read_header, read_metadata
+from adpsgd_node.checkpoint.models.from_model import DTYPES_KEY
+from adpsgd_node.checkpoint.models.frozen_file import (
     FROZEN_PREFIX,
     MAX_REST_FILE_BYTES,
     REST_FILE,
     FrozenTensors,
     intact_frozen,
 )
-from adpsgd_node.checkpoint.manifest import Manifest
-from adpsgd_node.checkpoint.model_buffer_file import load_model
-from adpsgd_node.checkpoint.model_file import read_header, read_metadata
+from adpsgd_node.checkpoint.models.model_buffer_file import load_model
+from adpsgd_node.checkpoint.models.thawed import load_thawed, thawed_since
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.checkpoint.thawed import load_thawed, thawed_since
 from adpsgd_node.core.assignment.order_seed import NO_SEED
 from adpsgd_node.core.assignment.ranges import EMPTY, Ranges
 from adpsgd_node.core.tensor import FrozenDigests

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from adpsgd_node.checkpoint.siblings import Sibling
+from adpsgd_node.checkpoint.folders.siblings import Sibling
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.resume.saves import Save, find_save, read_saves

@@ -23,12 +23,12 @@ from typing import IO
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_file import verify_frozen
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.models.frozen_file import verify_frozen
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
+from adpsgd_node.checkpoint.models.stored_model import INDEX_SUFFIX, is_index, read_metadata, written_path
 from adpsgd_node.checkpoint.run_file import RUN_FILE
-from adpsgd_node.checkpoint.stored_model import INDEX_SUFFIX, is_index, read_metadata, written_path
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run.progress import Totals

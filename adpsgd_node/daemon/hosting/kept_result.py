@@ -18,8 +18,8 @@ from functools import partial
 
 import numpy as np
 
-from adpsgd_node.checkpoint.best_file import read_best
-from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.checkpoint.models.best_file import read_best
+from adpsgd_node.checkpoint.models.stored_model import written_path
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import usual_step_s

@@ -9,8 +9,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
-from adpsgd_node.checkpoint.siblings import find_siblings
+from adpsgd_node.checkpoint.folders.siblings import find_siblings
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.core.algorithms.ad_psgd import Activity
 from adpsgd_node.core.assignment.data_sums import NO_SUMS
 from adpsgd_node.core.joining.precision import differing_values

@@ -20,7 +20,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from adpsgd_node.checkpoint.best_file import (
+from adpsgd_node.checkpoint.folders.siblings import find_siblings
+from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
+from adpsgd_node.checkpoint.models.best_file import (
     BEST_FILE,
     EVALUATED_BY,
     PEER_BEST_FILE,
@@ -30,9 +32,7 @@ from adpsgd_node.checkpoint.best_file import (
     read_best,
     why_unfit,
 )
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of
-from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES
-from adpsgd_node.checkpoint.siblings import find_siblings
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor, entry_of
 from adpsgd_node.core.membership.member import HOLDING, Member
 from adpsgd_node.core.relay import call_address
 from adpsgd_node.core.run.best import Best, Choice, best_of

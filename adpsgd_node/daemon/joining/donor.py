@@ -18,9 +18,9 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.checkpoint.best_file import PEER_BEST_FILE, read_best
 from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.best_file import PEER_BEST_FILE, read_best
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_file import WholeTensor, entry_of
 from adpsgd_node.checkpoint.model_file import encode_header
+from adpsgd_node.checkpoint.models.frozen_file import WholeTensor, entry_of
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.joining.fetch import (
     AnswerInvalid,

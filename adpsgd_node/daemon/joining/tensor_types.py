@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from adpsgd_node.checkpoint.frozen_file import WholeTensor
+from adpsgd_node.checkpoint.models.frozen_file import WholeTensor
 from adpsgd_node.core.tensor import (
     SampleKind,
     TensorSample,

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, values_of
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, entry_of, values_of
 from adpsgd_node.core.membership.packet import Refusal, RefusalReason
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.runtime.task import clean_up, in_thread

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_folder import RunFolder, last_training, read_folder
-from adpsgd_node.checkpoint.stored_model import is_index
-from adpsgd_node.checkpoint.stored_progress import progress_of
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder, last_training, read_folder
+from adpsgd_node.checkpoint.folders.stored_progress import progress_of
+from adpsgd_node.checkpoint.models.stored_model import is_index
 
 
 def files_of_run(output: Path, run: str, checkpoints: Path | None = None) -> RunFolder | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from adpsgd_node.checkpoint.run_folder import RunFolder
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.control.node_files import SCRIPT_ENDED_FIRST

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from adpsgd_node.checkpoint.run_folder import RunFolder
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.control.node_files import ExitNote
 from adpsgd_node.daemon.leaving.next_step import describe_files, files_of_run, is_done, next_step

@@ -16,8 +16,8 @@ import re
 from dataclasses import replace
 from functools import partial
 
+from adpsgd_node.checkpoint.folders.trainings import show_last_model
 from adpsgd_node.checkpoint.run_file import RUN_FILE
-from adpsgd_node.checkpoint.trainings import show_last_model
 from adpsgd_node.core.joining.adoption import STARTING
 from adpsgd_node.core.joining.setup import Setup
 from adpsgd_node.core.membership.member import Phase

@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE, ExperimentRecord, read_experiment, write_experiment
+from adpsgd_node.checkpoint.folders.run_folder import CHECKPOINTS, EARLIER
+from adpsgd_node.checkpoint.folders.siblings import find_siblings
 from adpsgd_node.checkpoint.run_file import read_run
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, EARLIER
-from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.joining.project_code import MAX_FILES, CodeDifference, ProjectCode
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN
 from adpsgd_node.daemon.config.settings import NodeConfig

@@ -20,16 +20,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, set_damaged_aside, sound_pretrained_files
 from adpsgd_node.checkpoint.disk import digest_of
-from adpsgd_node.checkpoint.from_model import read_finished
+from adpsgd_node.checkpoint.folders.run_folder import CHECKPOINTS, move_aside
+from adpsgd_node.checkpoint.folders.stored_progress import totals_of
+from adpsgd_node.checkpoint.folders.trainings import model_path
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.models.damaged_models import DAMAGED_SUFFIX, set_damaged_aside, sound_pretrained_files
+from adpsgd_node.checkpoint.models.from_model import read_finished
+from adpsgd_node.checkpoint.models.stored_model import files_of, is_index, read_metadata, written_path
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run, read_run, write_run
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS, move_aside
 from adpsgd_node.checkpoint.store import Checkpoint
-from adpsgd_node.checkpoint.stored_model import files_of, is_index, read_metadata, written_path
-from adpsgd_node.checkpoint.stored_progress import totals_of
-from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.gain.rule import Gain
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter, Totals

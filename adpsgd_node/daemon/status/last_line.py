@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.stored_model import written_path
+from adpsgd_node.checkpoint.models.from_model import read_finished
+from adpsgd_node.checkpoint.models.stored_model import written_path
 from adpsgd_node.core.run.progress import SCRIPT_CHECKPOINT, ProgressCounter
 from adpsgd_node.core.run.run_state import falls_short
 from adpsgd_node.daemon.leaving.next_step import how_to_load, next_step

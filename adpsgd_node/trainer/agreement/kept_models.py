@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from adpsgd_node.checkpoint.kept_file import models_in, name_of, write_vector
+from adpsgd_node.checkpoint.models.kept_file import models_in, name_of, write_vector
 from adpsgd_node.core.agreement.message import MAX_KEPT, KeptModel, is_of_average
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.resume.files.model_files import is_model

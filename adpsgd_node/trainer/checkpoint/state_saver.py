@@ -30,7 +30,7 @@ from typing import Any
 import torch
 
 from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.errors import AdpsgdError, TrainerError
 from adpsgd_node.model_buffer.header import SAVE_SIGNAL, Command, Header, TrainerState
 from adpsgd_node.system.file_sync import write_atomically

@@ -20,7 +20,8 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 
-from adpsgd_node.checkpoint.frozen_file import (
+from adpsgd_node.checkpoint.model_file import DTYPES, StoredEntry
+from adpsgd_node.checkpoint.models.frozen_file import (
     FROZEN_FILE,
     LOCAL_FILE,
     FrozenTensors,
@@ -28,8 +29,7 @@ from adpsgd_node.checkpoint.frozen_file import (
     intact_frozen,
     verify_frozen,
 )
-from adpsgd_node.checkpoint.model_draft import write_tensors
-from adpsgd_node.checkpoint.model_file import DTYPES, StoredEntry
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.core.tensor import QUANT_STATE, SampleKind, TensorSample, can_load
 from adpsgd_node.errors import CheckpointError, ModelError, TrainerError

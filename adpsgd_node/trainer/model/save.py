@@ -24,12 +24,12 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, copy_best, describe_best, read_best
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_draft import WholeModel, write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, final_model_metadata
-from adpsgd_node.checkpoint.stored_model import index_path, path_without_overwrite
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, copy_best, describe_best, read_best
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.model_draft import WholeModel, write_tensors
+from adpsgd_node.checkpoint.models.stored_model import index_path, path_without_overwrite
 from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId

@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
 from adpsgd_node.model_buffer.header import TrainerState
 from adpsgd_node.trainer.checkpoint.state import capture, take_sharded_state
 from adpsgd_node.trainer.checkpoint.state_saver import COPY_ERRORS, StateSaver

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from adpsgd_node.checkpoint.extra_files import decode_outbound, decode_samples, encode_outbound, encode_samples
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.manifest import MAX_HINTS
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor
 from adpsgd_node.core.assignment import Ranges
 from adpsgd_node.errors import CheckpointError
 

@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.manifest import LIST_FILE, MANIFEST_FILE, MODEL_FILE, TRAINER_FILE, encode_manifest
-from adpsgd_node.checkpoint.model_buffer_file import load_model
+from adpsgd_node.checkpoint.models.model_buffer_file import load_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.errors import CheckpointError, ConfigError

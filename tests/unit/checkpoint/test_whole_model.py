@@ -10,13 +10,13 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from adpsgd_node.checkpoint.from_model import checkpoint_from_model, read_finished
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors
-from adpsgd_node.checkpoint.model_buffer_file import load_model
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.models.from_model import checkpoint_from_model, read_finished
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
+from adpsgd_node.checkpoint.models.model_buffer_file import load_model
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
+from adpsgd_node.checkpoint.models.stored_model import files_of, read_tensors, written_path
 from adpsgd_node.checkpoint.store import Store
-from adpsgd_node.checkpoint.stored_model import files_of, read_tensors, written_path
 from support.checkpoints import LAYOUT, RUN, model_buffer_of
 
 REST = FrozenTensors.all_exchanged([placement.spec for placement in LAYOUT.placements])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.lease import Claim
+from adpsgd_node.checkpoint.folders.lease import Claim
 from adpsgd_node.checkpoint.run_file import RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.core.run.run_state import Finish, RunState, Target

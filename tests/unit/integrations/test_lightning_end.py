@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, read_best
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.wire.trainer import EndRun

@@ -11,7 +11,7 @@ from lightning.pytorch import LightningModule, callbacks
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun

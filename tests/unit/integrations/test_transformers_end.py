@@ -24,7 +24,7 @@ from transformers import (
     TrainingArguments,
 )
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, read_best
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, read_best
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.wire.trainer import EndRun, Evaluated

@@ -19,7 +19,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from adpsgd_node.checkpoint.run_folder import move_aside
+from adpsgd_node.checkpoint.folders.run_folder import move_aside
 from adpsgd_node.resume.files import aside_file, displaced_files
 from adpsgd_node.resume.files.file_watch import WATCHED, patch
 from adpsgd_node.resume.files.journal import KEPT_FOLDER, put_all_back

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from adpsgd_node.checkpoint.extra_files import SPEC_FILE, encode_specs
-from adpsgd_node.checkpoint.frozen_file import REST_FILE, FrozenTensors, WholeTensor
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.model_file import read_header, read_metadata, read_tensors
+from adpsgd_node.checkpoint.models.frozen_file import REST_FILE, FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.models.model_buffer_file import model_header, model_parts
 from adpsgd_node.checkpoint.store import Checkpoint, Store
 from support.checkpoints import LAYOUT, SPECS, manifest_of, model_buffer_of
 

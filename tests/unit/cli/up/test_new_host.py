@@ -15,10 +15,10 @@ from adpsgd_cli.reset import start_fresh
 from adpsgd_cli.up import stored_node
 from adpsgd_cli.up.new_host import NameChoice, after_loss, choose_name
 from adpsgd_cli.up.stored_node import Answers
-from adpsgd_node.checkpoint.address_file import write_address
-from adpsgd_node.checkpoint.lease import EXPIRES_S, Claim, Lease
+from adpsgd_node.checkpoint.folders.address_file import write_address
+from adpsgd_node.checkpoint.folders.lease import EXPIRES_S, Claim, Lease
+from adpsgd_node.checkpoint.folders.run_folder import read_folder
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
-from adpsgd_node.checkpoint.run_folder import read_folder
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.config import runtime_dir
 from adpsgd_node.core.membership.member import Phase

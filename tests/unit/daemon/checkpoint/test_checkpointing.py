@@ -19,10 +19,10 @@ import pytest
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.extra_files import OUTBOUND_FILE
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
-from adpsgd_node.checkpoint.lease import is_held
+from adpsgd_node.checkpoint.folders.lease import is_held
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_buffer_file import load_model
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.models.model_buffer_file import load_model
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.daemon.checkpoint import checkpoint_writer, checkpointing

@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from adpsgd_node.checkpoint.model_file import read_metadata, read_tensors
-from adpsgd_node.checkpoint.stored_model import files_of
+from adpsgd_node.checkpoint.models.stored_model import files_of
 from adpsgd_node.daemon.checkpoint import final_model_writer
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.wire.trainer import Agreed

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from adpsgd_node.checkpoint.from_model import checkpoint_from_model, read_finished
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.models.from_model import checkpoint_from_model, read_finished
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
+from adpsgd_node.checkpoint.models.thawed import thawed_since
 from adpsgd_node.checkpoint.store import Store
-from adpsgd_node.checkpoint.thawed import thawed_since
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.errors import SchemaMismatchError

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, PEER_BEST_FILE, describe_best, evaluator_of, read_best
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, PEER_BEST_FILE, describe_best, evaluator_of, read_best
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.run.best import Best, Handover

@@ -14,10 +14,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, describe_best, read_best
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import MAX_HEADER_BYTES, StoredEntry
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, describe_best, read_best
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.best import Best, Choice, best_of

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, WholeTensor, entry_of, values_of
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import read_header
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, WholeTensor, entry_of, values_of
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.run.run_state import Run
 from adpsgd_node.core.tensor import FrozenDigests

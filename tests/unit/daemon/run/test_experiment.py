@@ -12,8 +12,8 @@ import pytest
 
 from adpsgd_cli.up import question
 from adpsgd_node.checkpoint.experiment_file import EXPERIMENT_FILE
+from adpsgd_node.checkpoint.folders.run_folder import move_aside
 from adpsgd_node.checkpoint.run_file import RunRecord, write_run
-from adpsgd_node.checkpoint.run_folder import move_aside
 from adpsgd_node.config import compose
 from adpsgd_node.core.joining.project_code import ProjectCode
 from adpsgd_node.core.run.run_state import RunState

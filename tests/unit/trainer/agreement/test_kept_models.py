@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.checkpoint.kept_file import models_in, name_of, read_vector
+from adpsgd_node.checkpoint.models.kept_file import models_in, name_of, read_vector
 from adpsgd_node.core.agreement.message import MAX_KEPT, KeptModel, round_at
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.trainer.agreement.kept_models import RECORD_FILE, KeptModels

@@ -19,7 +19,7 @@ from torch import nn
 
 import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
-from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE
+from adpsgd_node.checkpoint.models.frozen_file import LOCAL_FILE
 from adpsgd_node.model_buffer import SharedModelBuffer
 from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from adpsgd_node.checkpoint.disk import digest_of
-from adpsgd_node.checkpoint.frozen_file import REST_FILE, FrozenTensors, verify_frozen
+from adpsgd_node.checkpoint.models.frozen_file import REST_FILE, FrozenTensors, verify_frozen
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver

@@ -12,9 +12,9 @@ from safetensors.torch import save_file
 from torch import nn
 
 import adpsgd_node
-from adpsgd_node.checkpoint.frozen_file import LOCAL_FILE, FrozenTensors
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import read_header, read_metadata
+from adpsgd_node.checkpoint.models.frozen_file import LOCAL_FILE, FrozenTensors
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from adpsgd_node.checkpoint.best_file import why_unfit
-from adpsgd_node.checkpoint.frozen_file import find_large
+from adpsgd_node.checkpoint.models.best_file import why_unfit
+from adpsgd_node.checkpoint.models.frozen_file import find_large
 from adpsgd_node.core.joining.precision import differing_values
 from adpsgd_node.core.tensor import CHANGED_PARAMETER, FrozenDigests
 from adpsgd_node.errors import CheckpointError, ModelError

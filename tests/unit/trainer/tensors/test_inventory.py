@@ -16,8 +16,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from adpsgd_node.checkpoint import model_file
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry, storable
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.errors import ModelError
 from adpsgd_node.trainer.device.reader import host_parts

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 import adpsgd_node
-from adpsgd_node.checkpoint.frozen_file import find_large
+from adpsgd_node.checkpoint.models.frozen_file import find_large
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.save import take_best, write_state_dict
 from adpsgd_node.trainer.tensors.inventory import take_inventory

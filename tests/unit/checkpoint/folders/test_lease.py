@@ -17,9 +17,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from adpsgd_node.checkpoint import lease as lease_module
-from adpsgd_node.checkpoint import lease_holder
-from adpsgd_node.checkpoint.lease import EXPIRES_S, RENEW_S, RESTART_S, WATCH_S, Claim, Lease, is_held
+from adpsgd_node.checkpoint.folders import lease as lease_module
+from adpsgd_node.checkpoint.folders import lease_holder
+from adpsgd_node.checkpoint.folders.lease import EXPIRES_S, RENEW_S, RESTART_S, WATCH_S, Claim, Lease, is_held
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.errors import ConfigError
 from support.checkpoints import RUN, manifest_of, model_buffer_of, write
@@ -28,7 +28,7 @@ from support.leases import Clock, as_machine, lease_file, virtual_clock
 HOLD = """
 import sys
 from pathlib import Path
-from adpsgd_node.checkpoint.lease import Claim
+from adpsgd_node.checkpoint.folders.lease import Claim
 assert Claim(Path(sys.argv[1])).acquire()
 print("holds", flush=True)
 sys.stdin.read()

@@ -13,10 +13,10 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from adpsgd_node.checkpoint.damaged_models import sound_pretrained_files
-from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.stored_model import files_of, written_path
+from adpsgd_node.checkpoint.models.damaged_models import sound_pretrained_files
+from adpsgd_node.checkpoint.models.from_model import read_finished
+from adpsgd_node.checkpoint.models.stored_model import files_of, written_path
 from adpsgd_node.resume.training_folders import FIRST, later_numbers, name_of, training_folder
 from adpsgd_node.system.file_sync import sync_folder, write_atomically
 

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from adpsgd_node.checkpoint.damaged_models import DAMAGED_SUFFIX, is_config_of_transformers
-from adpsgd_node.checkpoint.from_model import FinishedModel, read_finished
-from adpsgd_node.checkpoint.lease import Claim, is_held, is_reserved
+from adpsgd_node.checkpoint.folders.lease import Claim, is_held, is_reserved
+from adpsgd_node.checkpoint.folders.trainings import model_path
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
+from adpsgd_node.checkpoint.models.damaged_models import DAMAGED_SUFFIX, is_config_of_transformers
+from adpsgd_node.checkpoint.models.from_model import FinishedModel, read_finished
+from adpsgd_node.checkpoint.models.stored_model import index_path
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, read_run, write_run
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.checkpoint.stored_model import index_path
-from adpsgd_node.checkpoint.trainings import model_path
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import RunId

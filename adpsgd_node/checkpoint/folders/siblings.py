@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from adpsgd_node.checkpoint.folders.run_folder import MAX_FOLDERS, checkpoints_of, record_of
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, decode_run
-from adpsgd_node.checkpoint.run_folder import MAX_FOLDERS, checkpoints_of, record_of
 from adpsgd_node.checkpoint.store import Store
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.errors import CheckpointError

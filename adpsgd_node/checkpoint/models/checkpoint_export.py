@@ -9,10 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from adpsgd_node.checkpoint.extra_files import MAX_SPEC_BYTES, SPEC_FILE, decode_specs
-from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors, verify_frozen
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_draft import WholeModel
 from adpsgd_node.checkpoint.model_file import float_tensors, model_metadata, read_header
+from adpsgd_node.checkpoint.models.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors, verify_frozen
+from adpsgd_node.checkpoint.models.model_draft import WholeModel
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.model_buffer import Layout

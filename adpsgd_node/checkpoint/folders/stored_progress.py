@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from adpsgd_node.checkpoint.extra_files import EXTRA_SAMPLES_FILE, MAX_EXTRA_SAMPLES_BYTES, with_extra_samples
-from adpsgd_node.checkpoint.run_folder import RunFolder
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.run.progress import Totals
 from adpsgd_node.core.run.script_progress import ScriptProgress, script_progress

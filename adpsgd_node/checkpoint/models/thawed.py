@@ -6,8 +6,8 @@ of the further parameters are in its files of frozen tensors.
 
 from __future__ import annotations
 
-from adpsgd_node.checkpoint.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors, intact_frozen
 from adpsgd_node.checkpoint.model_file import float_tensors
+from adpsgd_node.checkpoint.models.frozen_file import MAX_REST_FILE_BYTES, REST_FILE, FrozenTensors, intact_frozen
 from adpsgd_node.checkpoint.store import Checkpoint
 from adpsgd_node.core.tensor import FLOAT_DTYPES
 from adpsgd_node.errors import CheckpointError, TrainerError

@@ -16,9 +16,9 @@ import pytest
 import torch
 from safetensors.numpy import load_file, save_file
 
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import StoredEntry
-from adpsgd_node.checkpoint.stored_model import (
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
+from adpsgd_node.checkpoint.models.stored_model import (
     SET_KEY,
     files_of,
     path_without_overwrite,

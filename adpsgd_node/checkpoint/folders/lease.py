@@ -24,7 +24,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.lease_holder import LeaseHolder, is_locked_as_proof, lock_as_proof
+from adpsgd_node.checkpoint.folders.lease_holder import LeaseHolder, is_locked_as_proof, lock_as_proof
 
 PREFIX = ".lease-"
 NUMBER_DIGITS = 6

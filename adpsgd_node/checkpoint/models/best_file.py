@@ -8,10 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
-from adpsgd_node.checkpoint.frozen_file import WholeTensor
-from adpsgd_node.checkpoint.model_checksum import verify_model_file
-from adpsgd_node.checkpoint.model_draft import write_tensors
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, item_bytes, read_header, read_metadata
+from adpsgd_node.checkpoint.models.frozen_file import WholeTensor
+from adpsgd_node.checkpoint.models.model_checksum import verify_model_file
+from adpsgd_node.checkpoint.models.model_draft import write_tensors
 from adpsgd_node.core.run.best import MAX_KEY, Best
 from adpsgd_node.core.tensor import QUANT_STATE
 from adpsgd_node.errors import CheckpointError, TrainerError

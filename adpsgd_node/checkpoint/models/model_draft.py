@@ -26,10 +26,10 @@ from typing import IO
 import numpy as np
 import numpy.typing as npt
 
-from adpsgd_node.checkpoint.frozen_file import FrozenTensors, entry_of, file_parts, find_large
-from adpsgd_node.checkpoint.model_checksum import NO_CHECKSUM, checksum_of
 from adpsgd_node.checkpoint.model_file import CHECKSUM_KEY, StoredEntry, encode_header, float_dtype, read_header
-from adpsgd_node.checkpoint.stored_model import (
+from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors, entry_of, file_parts, find_large
+from adpsgd_node.checkpoint.models.model_checksum import NO_CHECKSUM, checksum_of
+from adpsgd_node.checkpoint.models.stored_model import (
     SET_KEY,
     ShardIndex,
     index_path,

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from adpsgd_node.checkpoint.damaged_models import set_damaged_aside, sound_pretrained_files
-from adpsgd_node.checkpoint.from_model import read_finished
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import model_metadata
+from adpsgd_node.checkpoint.models.damaged_models import set_damaged_aside, sound_pretrained_files
+from adpsgd_node.checkpoint.models.from_model import read_finished
 from support.stored_tensors import StoredTensor, write_model
 
 WEIGHTS = np.ones(1000, np.float32)

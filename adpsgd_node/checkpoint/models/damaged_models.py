@@ -11,11 +11,11 @@ import json
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from adpsgd_node.checkpoint.best_file import BEST_FILE, PEER_BEST_FILE
 from adpsgd_node.checkpoint.disk import read_small
 from adpsgd_node.checkpoint.manifest import MODEL_FILE
-from adpsgd_node.checkpoint.model_checksum import verify_model_file
-from adpsgd_node.checkpoint.stored_model import PRETRAINED_FILES, index_path, is_index, read_index
+from adpsgd_node.checkpoint.models.best_file import BEST_FILE, PEER_BEST_FILE
+from adpsgd_node.checkpoint.models.model_checksum import verify_model_file
+from adpsgd_node.checkpoint.models.stored_model import PRETRAINED_FILES, index_path, is_index, read_index
 from adpsgd_node.errors import CheckpointError, TrainerError
 
 DAMAGED_SUFFIX = ".damaged"

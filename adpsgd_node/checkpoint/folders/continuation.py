@@ -11,9 +11,9 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint import disk
 from adpsgd_node.checkpoint.experiment_file import read_experiment, write_experiment
-from adpsgd_node.checkpoint.from_model import checkpoint_from_model
+from adpsgd_node.checkpoint.folders.run_folder import RunFolder
+from adpsgd_node.checkpoint.models.from_model import checkpoint_from_model
 from adpsgd_node.checkpoint.run_file import write_run
-from adpsgd_node.checkpoint.run_folder import RunFolder
 from adpsgd_node.checkpoint.store import TEMPORARY, Checkpoint, Store
 from adpsgd_node.errors import CheckpointError
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from adpsgd_node.checkpoint.run_folder import CHECKPOINTS
+from adpsgd_node.checkpoint.folders.run_folder import CHECKPOINTS
 from adpsgd_node.ids import Address
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.text import read_text

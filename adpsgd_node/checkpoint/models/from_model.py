@@ -11,8 +11,8 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.manifest import MODEL_FILE, Manifest
 from adpsgd_node.checkpoint.model_file import DTYPES, FLOATS, StoredEntry, encode_header, float_tensors, read_header
+from adpsgd_node.checkpoint.models.stored_model import files_of, read_metadata, written_path
 from adpsgd_node.checkpoint.store import Checkpoint, Store
-from adpsgd_node.checkpoint.stored_model import files_of, read_metadata, written_path
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.core.run.progress import ProgressEntry
 from adpsgd_node.errors import CheckpointError, TrainerError

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from adpsgd_node.checkpoint.folders.siblings import find_siblings
 from adpsgd_node.checkpoint.run_file import RUN_FILE, RunRecord, write_run
-from adpsgd_node.checkpoint.siblings import find_siblings
 from adpsgd_node.core.run.run_state import RunState
 from adpsgd_node.daemon.checkpoint.script_checkpoint import ScriptCheckpoint
 from adpsgd_node.resume.saves import SAVES_FILE, Save, add_save
