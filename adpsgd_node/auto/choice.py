@@ -22,7 +22,7 @@ from adpsgd_node.config import auto_options
 from adpsgd_node.errors import ConfigError, DataMismatchError, SchemaMismatchError
 from adpsgd_node.source.outer_loops import Calls, present_calls
 from adpsgd_node.trainer.data.data_watch import joining_with
-from adpsgd_node.trainer.hook import plain_optimizers, with_inner
+from adpsgd_node.trainer.hooks.hook import plain_optimizers, with_inner
 from adpsgd_node.trainer.join import join
 from adpsgd_node.trainer.loader import plain_loader
 from adpsgd_node.trainer.node import Node

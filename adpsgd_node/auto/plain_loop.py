@@ -60,7 +60,7 @@ from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hook import except_for, not_compiled
+from adpsgd_node.trainer.hooks.hook import except_for, not_compiled
 from adpsgd_node.trainer.loader import AssignedLoader, index_sampler, indexed_by
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import (

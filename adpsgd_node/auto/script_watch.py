@@ -33,7 +33,7 @@ from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.dry import patches as dry_patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.dry.patches import disable_dynamo
-from adpsgd_node.trainer.hook import except_for
+from adpsgd_node.trainer.hooks.hook import except_for
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loader import plain_loader
 from adpsgd_node.trainer.node import finish_for

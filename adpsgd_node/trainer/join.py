@@ -58,7 +58,7 @@ from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
 from adpsgd_node.trainer.device.staged import StagedReplica
 from adpsgd_node.trainer.device.stream_waits import OnWait, WaitCounter
-from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.hooks.hook import plain_optimizers
 from adpsgd_node.trainer.link import DaemonLink
 from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import WeightCopies

@@ -35,10 +35,10 @@ from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.data.stream_position import RowCount
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.random_numbers.seeds import chosen_seed
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.search import callers
-from adpsgd_node.trainer.seeds import chosen_seed
 
 NO_BATCH: Any = object()
 """Stands for the batch of a pass that has none."""

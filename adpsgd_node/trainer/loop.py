@@ -48,11 +48,12 @@ from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.dry.cost import DryCost
 from adpsgd_node.trainer.dry.held_weights import HeldWeights
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from adpsgd_node.trainer.loop_driver import LoopDriver
 from adpsgd_node.trainer.model.buffers import KeptBuffers
 from adpsgd_node.trainer.progress import Progress
-from adpsgd_node.trainer.randomness import own_seed, seed_all, set_random_states
+from adpsgd_node.trainer.random_numbers.randomness import own_seed, seed_all, set_random_states
+from adpsgd_node.trainer.random_numbers.seeds import Agree, seed_of
 from adpsgd_node.trainer.rate.plateau import Channel
 from adpsgd_node.trainer.rate.rates import Rates
 from adpsgd_node.trainer.rate.reference import OwnBatch
@@ -61,7 +62,6 @@ from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 from adpsgd_node.trainer.reporting.unshared_time import UnsharedTime
 from adpsgd_node.trainer.reporting.warning import inform, log_decision, warn
 from adpsgd_node.trainer.script_place import ScriptPlace
-from adpsgd_node.trainer.seeds import Agree, seed_of
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.validations import Validations

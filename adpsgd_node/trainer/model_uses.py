@@ -51,8 +51,8 @@ from adpsgd_node.trainer.agreement.routine_uses import RoutineUses
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 from adpsgd_node.trainer.reporting.warning import inform
-from adpsgd_node.trainer.seeds import seed_of
 from adpsgd_node.trainer.tensors.sharded import is_sharded
 
 ANNOUNCE_S = 2.0

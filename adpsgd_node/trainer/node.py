@@ -49,19 +49,20 @@ from adpsgd_node.trainer.device.reader import TensorReader
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.drivers.numbered_steps import NumberedSteps
-from adpsgd_node.trainer.emulation import Emulation, device_waiter
-from adpsgd_node.trainer.exit_handlers import EarlyExit, ExitHandlers
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
+from adpsgd_node.trainer.interruptions.emulation import Emulation, device_waiter
+from adpsgd_node.trainer.interruptions.exit_handlers import EarlyExit, ExitHandlers
+from adpsgd_node.trainer.interruptions.pause import Pause
+from adpsgd_node.trainer.late_join.late_start import LateStart
+from adpsgd_node.trainer.late_join.moments import MomentsSaver
 from adpsgd_node.trainer.late_log import LateLog
-from adpsgd_node.trainer.late_start import LateStart
 from adpsgd_node.trainer.loader import NodeSampler, assign_loader
 from adpsgd_node.trainer.loop import Loop, LoopHost
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
-from adpsgd_node.trainer.moments import MomentsSaver
-from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.trainer.progress import Progress, Result, RunReader, read_progress, result_of
+from adpsgd_node.trainer.random_numbers.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.ranks.group import Group, new_view
 from adpsgd_node.trainer.ranks.sharded_state import ShardedStateSaver
 from adpsgd_node.trainer.rate.gradient_sampler import GradientSampler
@@ -71,7 +72,6 @@ from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, is_a
 from adpsgd_node.trainer.rate.schedule import Scheduler, catch_up_at_steps, follow, run_steps
 from adpsgd_node.trainer.reporting.script_log import NoticedPauses, ScriptLog, busy, mark_ended, plain_number
 from adpsgd_node.trainer.reporting.warning import warn
-from adpsgd_node.trainer.seeds import RunSeed, seed_of
 from adpsgd_node.trainer.step import AVERAGING, Step
 from adpsgd_node.trainer.tensors.sharded import reshard
 from adpsgd_node.trainer.training import Restored, Training

@@ -15,7 +15,7 @@ from typing import Any
 
 from adpsgd_node.core.assignment.order import EpochPermutations
 from adpsgd_node.core.assignment.ranges import Ranges
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 from chaos.cluster import RUN, Cluster, until
 from chaos.conductor import TRAINS_AGAIN_LIMIT_S, Conductor
 from chaos.launch import WOKE_FILE

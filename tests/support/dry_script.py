@@ -16,7 +16,7 @@ from torch import nn
 from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 
 PATTERN = "RRRdRdddRRdRdd"
 """`R` is a real iteration, and `d` a dry one. A call is usual from the third step on."""

@@ -30,9 +30,9 @@ does not show their environment."""
 MODULES = (
     "adpsgd_node.checkpoint.model_file",
     "adpsgd_node.model_buffer",
-    "adpsgd_node.trainer.emulation",
+    "adpsgd_node.trainer.interruptions.emulation",
     "adpsgd_node.trainer.link",
-    "adpsgd_node.trainer.pause",
+    "adpsgd_node.trainer.interruptions.pause",
     "numpy.random",
 )
 LAUNCHER = "torch.distributed.run"

@@ -35,9 +35,9 @@ from adpsgd_node.core.tensor import DIGEST_BYTES, Segment, TensorSpec
 from adpsgd_node.errors import DisagreementError
 from adpsgd_node.model_buffer import Command, DeltaApplier, Layout, SharedModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
-from adpsgd_node.trainer.emulation import Emulation
+from adpsgd_node.trainer.interruptions.emulation import Emulation
+from adpsgd_node.trainer.interruptions.pause import Pause
 from adpsgd_node.trainer.link import DaemonLink
-from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.wire.trainer import Agreed, Attach, Attached, FinalConsensus, Go, Ready, Saved
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))

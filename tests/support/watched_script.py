@@ -25,7 +25,7 @@ from adpsgd_node.model_buffer.assigned_table import Supply
 from adpsgd_node.model_buffer.header import DataParallelRank, write_place
 from adpsgd_node.settings.auto_options import AutoOptions
 from adpsgd_node.trainer.data.assigned_samples import AssignedSamples
-from adpsgd_node.trainer.seeds import RunSeed
+from adpsgd_node.trainer.random_numbers.seeds import RunSeed
 from support.fake_daemon import FakeDaemon
 from support.fork_server import ForkServer, program_socket, serve
 from support.patience import on_clock

@@ -1,8 +1,8 @@
 """A fleet of real nodes in one thread: real model buffers, merges, optimizer hooks and policies, but no network.
 
 What a node computes is the product's own code: `daemon.exchange.chunk_averager` averages, `trainer.device.shared`
-applies deltas, `trainer.hook` says in which order, `core.algorithms.ad_psgd` says with whom. Only what would carry it,
-streams and processes, is left out.
+applies deltas, `trainer.hooks` says in which order, `core.algorithms.ad_psgd` says with whom. Only what would carry
+it, streams and processes, is left out.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from adpsgd_node.core.algorithms.ad_psgd import (
 from adpsgd_node.core.exchange.frame import CodecName, Outcome
 from adpsgd_node.daemon.exchange.chunk_averager import Averaged, ChunkAverager
 from adpsgd_node.model_buffer import SharedModelBuffer
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from support.exact_view import exact_view
 from support.replicas import bind
 from theory.graph import names_of, topology_over

@@ -50,8 +50,8 @@ class Readers:
         if not (names := auto_options().batches) or (not is_first and (has_loader or not self._early_reads)):
             return
         from adpsgd_node.auto.pace.reader_copies import ReaderCopies
-        from adpsgd_node.trainer.randomness import random_states, seeded
-        from adpsgd_node.trainer.seeds import seed_of
+        from adpsgd_node.trainer.random_numbers.randomness import random_states, seeded
+        from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
         if has_loader:
             raise ConfigError("the nodes share this script's DataLoader by themselves: leave out --batches")
@@ -97,7 +97,7 @@ class Readers:
         if not self._random or threading.current_thread() is not threading.main_thread():
             yield
             return
-        from adpsgd_node.trainer.randomness import random_states, set_random_states
+        from adpsgd_node.trainer.random_numbers.randomness import random_states, set_random_states
 
         own = random_states(gpus=False)
         set_random_states(self._random)

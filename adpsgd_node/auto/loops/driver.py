@@ -33,7 +33,7 @@ from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.syntax import last_name
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hook import not_compiled
+from adpsgd_node.trainer.hooks.hook import not_compiled
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.pacer import Pacer
 from adpsgd_node.trainer.reporting.warning import log_decision, warn

@@ -44,7 +44,7 @@ from adpsgd_node.resume.script_memory import Destination
 from adpsgd_node.source.syntax import SOURCES, called_name, is_at_header
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.randomness import own_seed, seed_all
+from adpsgd_node.trainer.random_numbers.randomness import own_seed, seed_all
 from adpsgd_node.trainer.reporting.warning import inform
 
 FREE_S, SHARE = 0.5, 0.005

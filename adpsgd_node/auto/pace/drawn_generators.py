@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.own_generators import OwnGenerator, of_this_thread, own_generators
+from adpsgd_node.trainer.random_numbers.own_generators import OwnGenerator, of_this_thread, own_generators
 
 WATCHED_STEPS = 2
 """A generator must be used in each of so many steps."""

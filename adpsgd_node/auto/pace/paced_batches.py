@@ -23,7 +23,7 @@ from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies, with_rows
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loader import NO_BATCH, AssignedLoader, Batches, index_sampler
-from adpsgd_node.trainer.randomness import seeded
+from adpsgd_node.trainer.random_numbers.randomness import seeded
 
 
 class PacedBatches(Batches):

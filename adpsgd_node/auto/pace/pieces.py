@@ -11,7 +11,7 @@ from torch import Tensor
 
 from adpsgd_node.trainer.dry.computing import Call
 from adpsgd_node.trainer.dry.structures import tensors_in
-from adpsgd_node.trainer.randomness import random_states
+from adpsgd_node.trainer.random_numbers.randomness import random_states
 
 MOST_UNUSED = 2
 """A batch may be so many times as large as the inputs that are cut from it, as it may also hold the labels."""

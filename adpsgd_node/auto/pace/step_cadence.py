@@ -13,7 +13,7 @@ from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 
 class StepCadence:

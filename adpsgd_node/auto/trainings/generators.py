@@ -7,8 +7,8 @@ afterward, such as the split of its next fold, must be the same everywhere.
 from __future__ import annotations
 
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.randomness import own_seed, seed_all
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.randomness import own_seed, seed_all
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 LEAST_STEPS = 20
 """Steps that a loop needs for its end to count. The nodes draw alike in the step that follows, if there is one."""

@@ -19,7 +19,7 @@ from adpsgd_node.source.frames import Running, running_frames
 from adpsgd_node.source.stages import trains_again
 from adpsgd_node.source.syntax import Loop, is_variable, walk
 from adpsgd_node.source.values import attributes_of, is_own, outer_variables, unwrapped
-from adpsgd_node.trainer.hook import with_inner
+from adpsgd_node.trainer.hooks.hook import with_inner
 
 MAX_PARTS = 256
 """Most attributes or entries of one object that are searched for an optimizer."""

@@ -45,7 +45,7 @@ from adpsgd_node.errors import ConfigError, ModelError
 from adpsgd_node.resume.training_record import digest_of, origin_of
 from adpsgd_node.source.outer_loops import Calls
 from adpsgd_node.trainer.checkpoint.optimizer_state import compared
-from adpsgd_node.trainer.hook import plain_optimizers
+from adpsgd_node.trainer.hooks.hook import plain_optimizers
 from adpsgd_node.trainer.reporting.warning import log_decision
 from adpsgd_node.trainer.tensors.inventory import take_inventory
 from adpsgd_node.trainer.training import TrainingPlace

@@ -1,4 +1,4 @@
-"""Fetch the second moments of a peer's optimizer, for a script that has joined late (`trainer/late_start.py`).
+"""Fetch the second moments of a peer's optimizer, for a script that has joined late (`trainer/late_join/`).
 
 The script trains meanwhile, and also does without them. So a failure only ends in a line of the log.
 """

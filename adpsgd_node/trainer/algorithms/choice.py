@@ -17,8 +17,8 @@ from adpsgd_node.trainer.algorithms.baselines.d_psgd import DPsgdStrategy
 from adpsgd_node.trainer.algorithms.baselines.world import TrainerGroup, listen
 from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.interruptions.pause import Pause
 from adpsgd_node.trainer.link import OTHER_VERSION
-from adpsgd_node.trainer.pause import Pause
 from adpsgd_node.wire.trainer import Attached
 
 

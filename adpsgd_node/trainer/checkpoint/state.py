@@ -45,7 +45,7 @@ from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.called_modules import CalledModules
 from adpsgd_node.trainer.model.copies import known_copies
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
-from adpsgd_node.trainer.randomness import random_states, set_random_states
+from adpsgd_node.trainer.random_numbers.randomness import random_states, set_random_states
 from adpsgd_node.trainer.reporting.warning import warn
 from adpsgd_node.trainer.tensors.sharded import is_sharded, shard_like
 from adpsgd_node.trainer.training import Restored, Training

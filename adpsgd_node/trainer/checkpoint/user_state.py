@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from adpsgd_node.errors import ConfigError, TrainerError
-from adpsgd_node.trainer.hook import with_inner
+from adpsgd_node.trainer.hooks.hook import with_inner
 
 MAX_DEPTH = 32
 """Deepest nesting that can be stored."""

@@ -10,7 +10,7 @@ order of epoch `p // size`. A *pass* is one iteration of the script over its loa
 - `assigned_samples` reads the positions that the daemon has assigned to this node, and reports which are trained.
 - `order` turns positions into indices of the data set. It shuffles by itself, or follows the script's own sampler,
   whose epochs `sampler_epochs` lists, or `ordered_indices` computes if the sampler does not shuffle.
-  All nodes of a run share the seed of that order (`trainer/seeds.py`).
+  All nodes of a run share the seed of that order (`trainer/random_numbers/seeds.py`).
 - `shard` divides a stream, which has no indices. Every node reads all rows, and `stream_position` selects its own.
 - `chosen_batches` looks after a script that chooses its batches itself.
 - `pass_iterator` gives the node's iterators the attributes that scripts read on torch's.

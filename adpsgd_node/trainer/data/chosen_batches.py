@@ -15,7 +15,7 @@ from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.data.data_sums import StepInputs, first_digest, short_digest
-from adpsgd_node.trainer.own_generators import own_generators
+from adpsgd_node.trainer.random_numbers.own_generators import own_generators
 from adpsgd_node.trainer.reporting.unchanged_script import is_unchanged
 
 FIRST_STEPS = 3

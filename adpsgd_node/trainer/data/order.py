@@ -41,7 +41,7 @@ from adpsgd_node.trainer.data.sampler_epochs import (
 )
 from adpsgd_node.trainer.data.sampler_epochs import MAX_WRAPPERS as MAX_WRAPPERS
 from adpsgd_node.trainer.data.sampler_epochs import length_of as length_of
-from adpsgd_node.trainer.seeds import Agree, chosen_seed, own_choice, seed_of
+from adpsgd_node.trainer.random_numbers.seeds import Agree, chosen_seed, own_choice, seed_of
 
 Spans = tuple[range, ...]
 """The positions of one batch."""

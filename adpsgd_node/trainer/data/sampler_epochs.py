@@ -22,8 +22,8 @@ import torch
 from torch.utils.data import Dataset
 
 from adpsgd_node.trainer.data.ordered_indices import ordered_items
-from adpsgd_node.trainer.randomness import random_states, seeded, set_random_states
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.randomness import random_states, seeded, set_random_states
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 MAX_LISTED = 1 << 24
 """A sampler counts as endless if it yields more samples than this, and more than 64 times as many as its data set has.

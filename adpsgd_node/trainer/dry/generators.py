@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from adpsgd_node.trainer.own_generators import OwnGenerator
+from adpsgd_node.trainer.random_numbers.own_generators import OwnGenerator
 
 PROBE_EVERY = 32
 """Reading a state takes time, so a generator that iterations do not use is read only in one of so many."""

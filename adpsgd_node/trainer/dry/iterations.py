@@ -23,7 +23,7 @@ from adpsgd_node.trainer.dry.generators import Generators
 from adpsgd_node.trainer.dry.gradients import Grad, LeafGradients, StandIns, give_retained, other_leaves, true_gradients
 from adpsgd_node.trainer.dry.graphs import free_activations, listed, nodes_behind
 from adpsgd_node.trainer.no_op_step import NoOpStep
-from adpsgd_node.trainer.own_generators import OwnGenerator
+from adpsgd_node.trainer.random_numbers.own_generators import OwnGenerator
 from adpsgd_node.trainer.weighted_backward import backward_with
 
 MAX_KNOWN_BACKWARDS = 64

@@ -20,7 +20,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from adpsgd_node.trainer.device.readback import Readback
-from adpsgd_node.trainer.hook import with_inner
+from adpsgd_node.trainer.hooks.hook import with_inner
 from adpsgd_node.trainer.model.averages import MovingAverages
 from adpsgd_node.trainer.model.slow_weights import SlowWeight, SlowWeights
 from adpsgd_node.trainer.model.twins import is_weight

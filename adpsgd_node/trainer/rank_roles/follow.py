@@ -34,11 +34,11 @@ from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.save import take_best
 from adpsgd_node.trainer.node import Node
 from adpsgd_node.trainer.progress import Result, result_of
+from adpsgd_node.trainer.random_numbers.seeds import RunSeed
 from adpsgd_node.trainer.ranks.group import LAST, ORDERS, SAVE, Group, read_record
 from adpsgd_node.trainer.ranks.link import WAIT_LIMIT_S, RankLink, load_copy, meet
 from adpsgd_node.trainer.ranks.rank import Rank
 from adpsgd_node.trainer.ranks.sharded_state import FrozenRows, save_part
-from adpsgd_node.trainer.seeds import RunSeed
 from adpsgd_node.trainer.tensors.inventory import Inventory
 from adpsgd_node.trainer.tensors.sharded import reshard
 from adpsgd_node.trainer.training import Training

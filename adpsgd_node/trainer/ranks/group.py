@@ -32,10 +32,10 @@ from adpsgd_node.model_buffer.header import (
 from adpsgd_node.model_buffer.rank_memory import RankMemory
 from adpsgd_node.trainer.algorithms.step_strategy import StepStrategy
 from adpsgd_node.trainer.data.drawing import Decide
+from adpsgd_node.trainer.random_numbers.seeds import RunSeed
 from adpsgd_node.trainer.ranks.link import CHECK_S, WAIT_LIMIT_S, late_error
 from adpsgd_node.trainer.ranks.meeting import Meeting
 from adpsgd_node.trainer.ranks.rank import Rank
-from adpsgd_node.trainer.seeds import RunSeed
 
 FIRST_PAUSE_S = 20e-6
 """First pause between two polls of the shared memory; each further pause is twice as long, up to the longest."""

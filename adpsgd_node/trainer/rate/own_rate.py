@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.system.patches import Patch
-from adpsgd_node.trainer.hook import StepOptions, with_inner
+from adpsgd_node.trainer.hooks.hook import StepOptions, with_inner
 
 
 class OwnRate:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from adpsgd_node.model_buffer.header import Command, Header
 from adpsgd_node.trainer.algorithms.step_strategy import DaemonWait, StepStrategy
 from adpsgd_node.trainer.device.replica import Replica
-from adpsgd_node.trainer.pause import Pause
+from adpsgd_node.trainer.interruptions.pause import Pause
 
 
 class DPsgdStrategy(StepStrategy):

@@ -186,7 +186,7 @@ ENDS = """
     import importlib.util, os, signal, sys
     package = importlib.util.find_spec("adpsgd_node.trainer")  # its __init__ imports torch, which takes seconds
     sys.modules[package.name] = importlib.util.module_from_spec(package)
-    from adpsgd_node.trainer.exit_handlers import ExitHandlers
+    from adpsgd_node.trainer.interruptions.exit_handlers import ExitHandlers
     end = ExitHandlers(lambda: print("leaves", flush=True))
 """
 

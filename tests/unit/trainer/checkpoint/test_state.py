@@ -21,12 +21,12 @@ import adpsgd_node
 from adpsgd_node.checkpoint.extra_files import STATE_ERROR_FILE, STATE_FILE
 from adpsgd_node.checkpoint.models.frozen_file import LOCAL_FILE
 from adpsgd_node.model_buffer import SharedModelBuffer
-from adpsgd_node.trainer import randomness
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.checkpoint.state_file import write_state
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.checkpoint.user_state import UserState
 from adpsgd_node.trainer.device.reader import HostReader, SteppedReader, is_paged
+from adpsgd_node.trainer.random_numbers import randomness
 from support.fake_cuda import CPU, FakeCuda
 from support.joined_script import Training, fake_daemons, new_header, until
 

@@ -16,7 +16,7 @@ from adpsgd_node.core.assignment.same_batches import COMPARED_STEPS, IGNORED_STE
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data import chosen_batches
 from adpsgd_node.trainer.data.chosen_batches import ChosenBatches
-from adpsgd_node.trainer.own_generators import own_generators
+from adpsgd_node.trainer.random_numbers.own_generators import own_generators
 from adpsgd_node.trainer.reporting import unchanged_script
 from support.joined_script import new_header
 

@@ -22,8 +22,8 @@ from adpsgd_node.trainer.data.assigned_samples import Positions
 from adpsgd_node.trainer.data.order import ALONE, Order, ShuffledOrder, order_of
 from adpsgd_node.trainer.data.sampler_epochs import group_length
 from adpsgd_node.trainer.loader import _worker_generator, index_sampler
-from adpsgd_node.trainer.randomness import seeded
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.randomness import seeded
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 DATA = range(100)
 

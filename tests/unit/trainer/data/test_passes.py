@@ -23,7 +23,7 @@ from adpsgd_node.model_buffer.header import Command, DataParallelRank
 from adpsgd_node.trainer.checkpoint.optimizer_state import LastStep, note_last_step
 from adpsgd_node.trainer.data import assigned_samples
 from adpsgd_node.trainer.data.order import ShuffledOrder
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 from support.assigning_daemon import Script, reading_ahead
 
 pytestmark = pytest.mark.extended

@@ -12,7 +12,7 @@ from adpsgd_node.core.assignment.order_seed import decode_seed
 from adpsgd_node.core.run.run_state import NOTHING_KNOWN, Run, RunState
 from adpsgd_node.daemon.samples import FOUNDER_S, SeedChoice
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
-from adpsgd_node.trainer.seeds import RunSeed, chosen_seed
+from adpsgd_node.trainer.random_numbers.seeds import RunSeed, chosen_seed
 
 NEW = NOTHING_KNOWN.started(1, fresh=True)
 

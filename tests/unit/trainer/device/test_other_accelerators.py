@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine, has_streams, memory_advice
-from adpsgd_node.trainer.randomness import random_states, set_random_states
+from adpsgd_node.trainer.random_numbers.randomness import random_states, set_random_states
 from support.fake_cuda import CPU, FakeCuda
 
 

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from adpsgd_node.trainer.dry import kept
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from support.dry_script import PATTERN, batch_of, dry_patches, network, run, run_beside_plain
 
 

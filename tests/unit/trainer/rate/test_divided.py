@@ -12,9 +12,9 @@ from adpsgd_node.core.loop.steps import ExtraSamples, Steps
 from adpsgd_node.trainer.checkpoint import moments_size
 from adpsgd_node.trainer.checkpoint.state import capture, restore
 from adpsgd_node.trainer.device import marks
-from adpsgd_node.trainer.hook import StepHooks
-from adpsgd_node.trainer.late_start import MakeUp
-from adpsgd_node.trainer.moments import load_moments
+from adpsgd_node.trainer.hooks.hook import StepHooks
+from adpsgd_node.trainer.late_join.late_start import MakeUp
+from adpsgd_node.trainer.late_join.moments import load_moments
 from adpsgd_node.trainer.ranks.group import new_view
 from adpsgd_node.trainer.rate import optimizer_time
 from adpsgd_node.trainer.rate.divided import DividedRate

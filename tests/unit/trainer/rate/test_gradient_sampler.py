@@ -10,7 +10,7 @@ from torch import nn
 from adpsgd_node.core.gain.signal import MAX_COORDINATES
 from adpsgd_node.core.gain.vectors import cosine_between
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from adpsgd_node.trainer.rate.gradient_sampler import MAX_TENSORS, GradientSampler, is_like_adam, sampled_elements
 
 

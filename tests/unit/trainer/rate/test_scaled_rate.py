@@ -11,7 +11,7 @@ from torch import nn
 
 from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.core.rate_scale import RAMP_PART, RAMP_STEPS
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from adpsgd_node.trainer.rate.scaled_rate import GrowingFactor, ScaledRate, first_scalable, is_adaptive
 from support.schedule_free import ScheduleFree
 

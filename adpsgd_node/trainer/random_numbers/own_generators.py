@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from adpsgd_node.source.frames import frames, is_of_script, local_variables
 from adpsgd_node.system.source_files import is_installed
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 MAX_SEARCHED = 100_000
 """Most objects among which a script's own generators are looked for, those nearest to its variables first."""

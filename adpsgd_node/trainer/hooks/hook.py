@@ -17,9 +17,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import lacks
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.hooks.running_steps import RunningSteps
+from adpsgd_node.trainer.hooks.skipped_steps import SkippedSteps
 from adpsgd_node.trainer.no_op_step import NoOpStep
-from adpsgd_node.trainer.running_steps import RunningSteps
-from adpsgd_node.trainer.skipped_steps import SkippedSteps
 
 MAX_STEPS_WITHOUT_OTHERS = 100
 """Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from adpsgd_node.errors import ConfigError
-from adpsgd_node.trainer.hook import MAX_STEPS_WITHOUT_OTHERS, StepCounter, StepHooks, plain_optimizers
+from adpsgd_node.trainer.hooks.hook import MAX_STEPS_WITHOUT_OTHERS, StepCounter, StepHooks, plain_optimizers
 
 
 def count(steps: str, size: int, counted: int | None = None) -> int:
@@ -172,7 +172,7 @@ def test_what_steps_any_optimizer_of_a_round_is_no_scheduler(monkeypatch: pytest
     (first, second), dropped = (torch.optim.SGD([torch.ones(1)], lr=0.1) for _ in range(2)), []
     StepHooks([first, second], lambda: None, lambda: None)
     first.step()
-    monkeypatch.setattr("adpsgd_node.trainer.hook.CALLING", [SimpleNamespace(drop=lambda: dropped.append(1))])
+    monkeypatch.setattr("adpsgd_node.trainer.hooks.hook.CALLING", [SimpleNamespace(drop=lambda: dropped.append(1))])
     second.step()
     assert dropped == [1]
 

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import torch
 
-from adpsgd_node.trainer.hook import StepHooks
+from adpsgd_node.trainer.hooks.hook import StepHooks
 from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
 
 ROUND = ["begin", "before", "after"]

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from adpsgd_node.trainer.seeds import seed_of
+from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 
 def random_states(*, gpus: bool = True) -> dict[str, Any]:

@@ -23,8 +23,8 @@ from torch.optim import Optimizer
 
 from adpsgd_node.checkpoint.extra_files import PEER_MOMENTS_FILE
 from adpsgd_node.model_buffer.header import Header
-from adpsgd_node.trainer.hook import with_inner
-from adpsgd_node.trainer.moments import has_moments, load_moments
+from adpsgd_node.trainer.hooks.hook import with_inner
+from adpsgd_node.trainer.late_join.moments import has_moments, load_moments
 from adpsgd_node.trainer.rate.scaled_rate import ScaledRate, is_adaptive
 
 WARM_UP_STEPS = 20

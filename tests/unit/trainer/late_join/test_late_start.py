@@ -14,8 +14,8 @@ from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE, PEER_MOMENTS_FI
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.model_buffer.header import HEADER_BYTES, Header
 from adpsgd_node.trainer.device.reader import HostReader
-from adpsgd_node.trainer.late_start import WARM_UP_STEPS, LateStart
-from adpsgd_node.trainer.moments import MomentsSaver
+from adpsgd_node.trainer.late_join.late_start import WARM_UP_STEPS, LateStart
+from adpsgd_node.trainer.late_join.moments import MomentsSaver
 from adpsgd_node.trainer.rate.scaled_rate import ScaledRate
 
 RATE, GAIN, BATCH = 0.01, 1.5, 8

@@ -9,8 +9,8 @@ from torch import nn
 
 from adpsgd_node.errors import PoisonedError
 from adpsgd_node.model_buffer import Command
-from adpsgd_node.trainer import emulation as emulation_module
-from adpsgd_node.trainer.emulation import POLL_INTERVAL_S, Emulation, device_waiter
+from adpsgd_node.trainer.interruptions import emulation as emulation_module
+from adpsgd_node.trainer.interruptions.emulation import POLL_INTERVAL_S, Emulation, device_waiter
 from adpsgd_node.wire.trainer import Failed
 from support.joined_script import Start, Training, fake_daemons
 

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import torch
 
-from adpsgd_node.trainer import skipped_steps
 from adpsgd_node.trainer.device.readback import Readback
-from adpsgd_node.trainer.skipped_steps import SkippedSteps
+from adpsgd_node.trainer.hooks import skipped_steps
+from adpsgd_node.trainer.hooks.skipped_steps import SkippedSteps
 
 
 def finding(infinite: bool) -> Any:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from adpsgd_node.trainer.pause import MAX_WAIT_S, Pause
+from adpsgd_node.trainer.interruptions.pause import MAX_WAIT_S, Pause
 from support.exact_view import exact_view
 from support.joined_script import Start, Training, fake_daemons, new_header, until
 
