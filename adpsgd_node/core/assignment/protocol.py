@@ -208,7 +208,8 @@ class AssignmentProtocol:
     def reserve(self) -> Ranges:
         """Positions that the trainer may use without waiting for a peer: this node's own, then the unassigned ones."""
         unopened = Ranges.of([(self.assignment.opened, self._assigner.limit or NO_LIMIT)])
-        return self._holdings.drawn | self.held | (unopened - self._holdings.trained)
+        # A resumed checkpoint may have trained some of a pass that is not open yet, which only the founder has noted.
+        return self._holdings.drawn | self.held | (unopened - self.all_trained)
 
     @property
     def all_trained(self) -> Ranges:

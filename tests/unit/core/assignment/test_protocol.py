@@ -330,3 +330,9 @@ def test_no_position_beyond_a_late_limit_is_drawn() -> None:
 
     protocol.handle(LimitChanged(None), 0.0)
     assert str(protocol.held) == "400-1000"
+
+
+def test_no_node_draws_early_what_a_resumed_checkpoint_has_trained_of_the_next_pass() -> None:
+    founder = node(A, Founded.after(Ranges(((0, 990), (1000, 1010)))))
+    assert founder.assignment.opened == SIZE
+    assert str(node(B, Heard(founder.gossip(0.0))).reserve) == "1010-2000"
