@@ -17,8 +17,6 @@ from support.patience import on_clock
 from support.released import TRAINER, released_program
 
 COMMIT = "cfa86fa6"
-TESTS = Path(__file__).parents[1]
-"""The release's script imports a helper from here."""
 OF_EACH_START = ("boot", "command.txt", "node.log", "lock", ".lease-*", ".address")
 """Files in the output folder that hold nothing of the training."""
 
@@ -27,7 +25,7 @@ def path_of_release(nodes: Nodes) -> str:
     """Return the PYTHONPATH of the release, which reads its version from the installed metadata."""
     (metadata := nodes.folder / "installed/adpsgd_node-0.8.0.dist-info").mkdir(parents=True, exist_ok=True)
     (metadata / "METADATA").write_text("Name: adpsgd-node\nVersion: 0.8.0\n")
-    return f"{released_program(COMMIT)}:{metadata.parent}:{TESTS}"
+    return f"{released_program(COMMIT)}:{metadata.parent}"
 
 
 def start(nodes: Nodes, name: str, *, released: bool, seeds: Sequence[str] = ()) -> NodeProcess:

@@ -56,7 +56,7 @@ def released_program(commit: str = RELEASED) -> Path:
 
 def _extract(commit: str, folder: Path) -> None:
     """Create the folder whole or not at all: other workers may be doing the same."""
-    archive = _git(commit, "archive", commit, "adpsgd_node", "cli", str(TRAINER))
+    archive = _git(commit, "archive", commit, "adpsgd_node", "cli", str(TRAINER.parent))
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent) as name, tarfile.open(fileobj=io.BytesIO(archive)) as files:
         unpack(files, draft := Path(name, "program"))
