@@ -131,7 +131,7 @@ class TrainerMemory:
                 stopper.early_stopping_patience_counter = waited
 
     def _restore_losses(self, count: int) -> None:
-        """Let `train_loss` be the mean over the steps of all starts."""
+        """Restore the sum of losses, so that `train_loss` is the mean over the steps of all starts."""
         trainer, state = self._trainer, self._state
         if not hasattr(trainer, "_initial_global_step"):
             # Transformers 4 divides its sum of losses by all steps, not by those of this start.

@@ -1,4 +1,4 @@
-"""Let the totals of a Trainer of Transformers grow in each step as on one machine.
+"""Keep the totals of a Trainer of Transformers, such as its tokens, equal to those of one machine.
 
 A Trainer adds up tokens and operations for each micro-batch that it is given. A divided step has fewer of these, and a
 step that `global_step` does not count has no counterpart on one machine.

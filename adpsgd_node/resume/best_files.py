@@ -145,7 +145,7 @@ def renew_stamps(snapshot: Snapshot, *, except_for: Collection[str]) -> None:
 
 
 def forget_changed(snapshot: Snapshot) -> bool:
-    """Take the files that have changed from each score that still has another one; return whether there were any."""
+    """Drop the changed files of each score that still has an unchanged one; return whether any were dropped."""
     before = dict(snapshot.best_files)
     for name, paths in before.items():
         snapshot.best_files[name] = [path for path in paths if is_unchanged(snapshot, path)] or paths
