@@ -8,6 +8,7 @@ best model in memory is held as well as one in a file. Runs on rank 0.
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import json
 import os
 from collections.abc import Callable, Collection, Iterable
@@ -37,6 +38,19 @@ Stamp = list[int]
 class _Holders:
     sites: list[str] = field(default_factory=list)
     files: dict[str, Stamp] = field(default_factory=dict)
+
+    def have(self, path: str, stamp: Stamp) -> bool:
+        """Return whether that file is one of these files, perhaps renamed or copied.
+
+        Checkpoints have equal sizes, and a file system's clock is coarse, so another file may have the same stamp.
+        """
+        with contextlib.suppress(OSError):
+            return any(
+                own == path or _stamp(own) != stamp or filecmp.cmp(own, path, shallow=False)
+                for own, own_stamp in self.files.items()
+                if own_stamp == stamp
+            )
+        return False
 
 
 class KeptModels:
@@ -79,7 +93,7 @@ class KeptModels:
         """
         for path in paths:
             stamp = _stamp(path)
-            earlier = [holders for holders in self._models.values() if stamp in holders.files.values()]
+            earlier = [holders for holders in self._models.values() if holders.have(path, stamp)]
             for holders in earlier or [self._models[one] for one in present if one in self._models]:
                 if len(holders.files) < MAX_HOLDERS and is_model(path, or_archive=True):
                     holders.files[path] = stamp

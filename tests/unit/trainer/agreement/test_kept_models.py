@@ -1,5 +1,8 @@
 """A node keeps the models that its script still holds, up to a limit, and always the best one."""
 
+import os
+import shutil
+
 import numpy as np
 import pytest
 import torch
@@ -54,6 +57,26 @@ def test_the_best_model_outlasts_the_limit(kept, tmp_path):
     for position in range(2, 12):
         take(kept, position, path=tmp_path / f"{position}.pt")
     assert stored(kept) == [1, *range(13 - MAX_KEPT, 12)]
+
+
+def test_files_of_equal_size_and_time_hold_their_own_models(kept, tmp_path):
+    for position in (1, 2):
+        path = tmp_path / f"{position}.pt"
+        kept.keep(model_at(position), "save", lambda: np.zeros(3, np.float32))
+        torch.save(torch.full([3], position), path)
+        os.utime(path, (100, 100))
+        kept.note_files([str(path)], [model_at(position)])
+    take(kept, 3)
+    assert stored(kept) == [1, 2, 3]
+
+
+def test_a_copy_that_keeps_the_time_holds_the_model_of_its_original(kept, tmp_path):
+    take(kept, 1, path=tmp_path / "1.pt"), take(kept, 2)
+    shutil.copy2(tmp_path / "1.pt", tmp_path / "best.pt")
+    kept.note_files([str(tmp_path / "best.pt")], [model_at(2)])
+    (tmp_path / "1.pt").unlink()
+    take(kept, 3)
+    assert stored(kept) == [1, 3]
 
 
 def test_a_model_and_its_average_are_kept_side_by_side(kept):
