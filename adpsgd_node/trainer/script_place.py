@@ -29,6 +29,8 @@ class ScriptPlace:
         self._steps, self._header, self._view, self._progress = steps, header, view, progress
         self._watch: SaveWatch | None = None
         self._first_step = view.step
+        self._other_steps = self._other_samples = self.earlier_steps = 0
+        """`earlier_steps` are those of the run before the script's first. All ranks must have the same number."""
         self.run_began()
 
     def watch_saves(self, folder: str, fingerprint: Fingerprint | None, saved_epochs: int | None) -> None:
@@ -47,11 +49,14 @@ class ScriptPlace:
             )
 
     def run_began(self) -> None:
-        """Note the run's counts apart from this node's. The daemon adds this node's latest steps only with a delay."""
+        """Note the run's counts apart from this node's.
+
+        The daemon adds this node's latest steps only with a delay, so a count that seems to have fallen is kept.
+        """
         header, view = self._header, self._view
-        self._others = header.global_steps - header.step, header.global_samples - header.samples
-        self.earlier_steps = max(0, view.global_steps - view.step) + self._first_step
-        """The steps of the run before the script's first. All ranks must have the same number."""
+        self._other_steps = max(self._other_steps, header.global_steps - header.step)
+        self._other_samples = max(self._other_samples, header.global_samples - header.samples)
+        self.earlier_steps = max(self.earlier_steps, max(0, view.global_steps - view.step) + self._first_step)
 
     def close(self) -> None:
         if self._watch is not None:
@@ -71,8 +76,8 @@ class ScriptPlace:
         """Return the fields of a `Save` that say where the training is."""
         run, passes, first = self._progress(), self._steps.passes, self.first_round
         place: dict[str, Any] = {
-            "steps": max(run.steps, self._others[0] + self._header.step),
-            "samples": max(run.samples, self._others[1] + self._header.samples),
+            "steps": max(run.steps, self._other_steps + self._header.step),
+            "samples": max(run.samples, self._other_samples + self._header.samples),
             "extra": max(0, run.extra_samples),
             "target": run.weighted_target or 0,
             "epochs": 0 if passes.current is None else passes.epoch + passes.current.closed,
