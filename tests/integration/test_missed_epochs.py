@@ -15,12 +15,13 @@ torch.set_num_threads(1)
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
 loader, best = DataLoader(torch.ones(160, 1), 4, shuffle=True), math.inf
+# Real steps are slow until the test opens the gate. Dry ones stay fast, or the late script might never catch up.
+model.bias.register_hook(lambda _: time.sleep(0.02 if epoch < 4 or os.path.exists(sys.argv[1]) else 1))
 for epoch in range(9):
     for batch in loader:
         model(batch).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(0.02 if epoch < 4 or os.path.exists(sys.argv[1]) else 1)  # slow until the test opens the gate
     print("has ended epoch", epoch, flush=True)
     loss = abs(epoch - 1) + model(torch.ones(1)).item() * 1e-6
     {keeps}
