@@ -147,7 +147,7 @@ class ModelUses:
                 if not weights and site not in pause.sites:
                     pause.sites.add(site)
                     lacks_model = False not in pause.had or self._has_changed_model(pause)
-                    if lacks_model and (is_lone_rank or (not copies and self._all_ranks_come(pause, site))):
+                    if lacks_model and self._may_replace_at(pause, site, copies=copies):
                         self._prepare(pause, _MODEL, may_replace=True)
                 if bool(weights) not in pause.had:
                     self._prepare(pause, weights, may_replace=is_lone_rank)
@@ -165,11 +165,14 @@ class ModelUses:
         has_had_model = pause.rounds == 1 and pause.had.get(False, _INITIAL) != _INITIAL
         return has_had_model and pause.batch_count != self._loop.host.agreement.batch_count()
 
-    def _all_ranks_come(self, pause: _Pause, site: Site) -> bool:
-        """Return whether all ranks make this validation, so that they can get another model together."""
-        all_come = self._loop.host.agreement.all_ranks_come
-        number = round_at(pause.position, earlier=min(1, pause.rounds))
-        return all_come is not None and self._loop.nodes() > 1 and all_come(number, site)
+    def _may_replace_at(self, pause: _Pause, site: Site, *, copies: bool) -> bool:
+        """Return whether the script can get another model here. Several ranks can only at a validation of them all."""
+        loop, all_come = self._loop, self._loop.host.agreement.all_ranks_come
+        if loop.rank.count == 1:
+            return True
+        if copies or all_come is None or loop.nodes() <= 1:
+            return False
+        return all_come(round_at(pause.position, earlier=min(1, pause.rounds)), site)
 
     def _weights_of(self, module: nn.Module) -> Counterparts | None:
         """Return `_MODEL` for the model or a part of it, the tensors of a moving average, or else None."""

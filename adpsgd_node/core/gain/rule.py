@@ -53,7 +53,7 @@ MOMENTUM_STEPS = (4.0, 16.0)
 MAX_MOMENTUM = 0.7
 """With a larger outer momentum, short runs ended with a higher loss."""
 TYPICAL_SIMILARITY = 0.1
-"""For estimates before a run: the value that about gives the speed-ups in docs/reference/performance.md."""
+"""For estimates before a run. With it, two equal nodes have a gain of 1.8, and four of 3.1."""
 
 
 class OuterRule(NamedTuple):
