@@ -3,7 +3,8 @@
 A node trains the iterations of its lanes (`core/assignment/step_lanes.py`), wherever the run's progress is. Slower
 nodes give stretches of their lanes to faster ones, so the scripts stay within a few seconds of each other.
 
-The script has no further batches for the gain's extra samples. For those, a node also trains iterations of other lanes.
+The script has no further batches for the gain's extra samples. For those, a node also trains iterations of other lanes,
+while its script keeps up with its peers'.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ class SharedSteps:
         self._repeated = 0.0
         """The samples that it has trained of other lanes."""
         self._heard = 0
+        self._peer_head = 0
+        """The step at which a peer's script was in the latest report."""
         self._has_lost_node = False
         self._began_at = self._report_at = time.monotonic()
 
@@ -86,7 +89,8 @@ class SharedSteps:
         lanes, _ = lanes_at(step, step, own.index, own.gifts)
         real = [lane in lanes for lane in lanes_of_step(loop.host.run_id, step, micro_batches, own.count)]
         self._taken += sum(real) / micro_batches
-        if loop.stops_alone:
+        # A script that lags would delay the run's end, and train at learning rates that the run has left.
+        if loop.stops_alone and step >= self._peer_head:
             self._add_extra(real)
         return real
 
@@ -122,7 +126,7 @@ class SharedSteps:
         else:
             lane.read(step, self._taken, now)
         if (version := header.peer_lane.version) != self._heard and (peer := header.peer_lane.read()) is not None:
-            self._heard = version
+            self._heard, self._peer_head = version, peer.head
             lane.hear(peer, 0)
             if is_behind and now - self._began_at > LEAD_S:
                 lane.stand_aside(peer)

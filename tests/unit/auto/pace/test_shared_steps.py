@@ -67,6 +67,21 @@ def test_extra_samples_repeat_iterations_of_other_nodes(tmp_path: Path) -> None:
     assert sum(node.samples - node.extra for node in nodes) == pytest.approx(STEPS, abs=3)
 
 
+def test_a_node_makes_no_extra_samples_until_it_has_caught_up_with_its_peer(tmp_path: Path) -> None:
+    source = f"""
+    from adpsgd_node.auto.pace import shared_steps
+    from adpsgd_node.core.assignment.lanes import LaneReport
+    shared_steps.REPORT_INTERVAL_S = 0
+    for step in range({STEPS}):
+        train([step])
+        if step == 10:
+            bench.header.peer_lane.write(LaneReport(1, 2, head=40))
+    """
+    rows = set(run_script(tmp_path, source, weight=0.75).rows)
+    assert len(rows & set(range(20, 40))) == 10
+    assert len(rows & set(range(40, 60))) > 15
+
+
 def test_a_late_node_begins_at_the_runs_progress(tmp_path: Path) -> None:
     nodes = all_nodes(tmp_path, SLICES, before=70)
     assert times_trained(nodes, range(STEPS - 1)) == {0: 70, 1: STEPS - 71}
