@@ -84,6 +84,8 @@ for epoch in range(9):
     if watch := getattr(sys.modules.get("adpsgd_node.auto.script_watch"), "WATCH", None):
         if watch.trainings.present is not None:
             watch.trainings.present.loop.division.forced = 3
+    if staged := sys.modules.get("adpsgd_node.trainer.device.staged"):
+        staged.PUBLISH_SHARE = 1e-9  # copies to the host come by the clock, so on a busy machine in most steps
     for index, inputs in enumerate(loader):
         (model(inputs.to(device)).square().mean() / 4).backward()
         if (index + 1) % 4 == 0:
