@@ -28,11 +28,11 @@ look-up 5, a join 4, a packet 2. The rest is a margin."""
 
 LASTING = re.compile(
     r"supervise|admin socket|curves|trainer link.*|trainer exit|loop lag|processors|bulk .*|disks|remind to join|pulse"
-    r"|checkpoints|checkpoint now and then|share samples|port|late script"
+    r"|checkpoints|checkpoint now and then|share samples|port|late script|later trainings"
 )
 """Names of tasks that may live as long as their node or its trainer: they run and watch the script, check the machine
-and its port, listen, start exchanges, or write checkpoints. `remind to join` sleeps for a minute after each start of a
-script."""
+and its port, listen, start exchanges, write checkpoints, or look after a script's later trainings. `remind to join`
+sleeps for a minute after each start of a script."""
 
 WAITING = re.compile(r"reconcile exchange .*")
 """Names of tasks that may wait while their peer is dead or cut off: they have no limit during faults."""
