@@ -36,11 +36,9 @@ def train(result: Status) -> None:
 
 
 def with_sleep(text: str) -> str:
-    """Make each micro-batch of the script in this text sleep, as if a GPU computed."""
-    sleep = f'time.sleep(float(os.environ.get("SLEEP_S", {SLEEP_S})))'
-    return text.replace("import torch", "import os, time, torch").replace(
-        "loss.backward()", f"{sleep}; loss.backward()"
-    )
+    """Make each backward pass of the script in this text sleep, as if a GPU computed. A dry micro-batch has none."""
+    hook = f'model[0].bias.register_hook(lambda _: time.sleep(float(os.environ.get("SLEEP_S", {SLEEP_S}))))'
+    return text.replace("import torch", "import os, time, torch").replace("optimizer = ", f"{hook}; optimizer = ")
 
 
 def _speed_up_of(count: int) -> float:
