@@ -94,8 +94,8 @@ rehearsal: $(STAMP)
 	  $(if $(DEVICE),--device $(DEVICE))
 
 # Install released public programs, train each with a tiny model alone and on two nodes, and write their rows into
-# docs/reference/public-scripts.md. ONLY=a,b: of ultralytics, mmengine-epochs, mmengine-iterations, litgpt, trl,
-# llamafactory, torchtune, axolotl and ms-swift.
+# docs/reference/public-scripts.md. ONLY=a,b: of ultralytics, mmengine-epochs, mmengine-iterations, ignite,
+# two-optimizers, nanogpt, litgpt, trl, llamafactory, torchtune, axolotl and ms-swift.
 # ENVIRONMENTS=FOLDER keeps the installations for later runs, by default /var/tmp/adpsgd-node-programs-UID.
 # UV_TORCH_BACKEND=cpu takes PyTorch's builds for the CPU, which are gigabytes smaller. OpenCV needs Debian's libgl1.
 programs:
