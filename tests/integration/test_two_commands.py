@@ -29,8 +29,8 @@ from support.typed_page import regression_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-DATASET, EPOCHS = 10_000, 1000
-"""The run would last hours, so it ends only when the test shortens it."""
+DATASET, EPOCHS = 10_000, 100
+"""The run would last half an hour, so it ends only when the test shortens it. The script's further epochs are dry."""
 LIMIT_S = 240.0
 FIRST, SECOND, ROUTER_OF_FIRST, ROUTER_OF_SECOND = range(4)
 MAPPED_PORT = 41234
