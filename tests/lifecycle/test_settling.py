@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
+from typing import Any
 
 import pytest
 import torch
@@ -59,24 +59,27 @@ class Settling:
         self._step_s, self._first_steps = step_s, first_steps
         self._count, self._codec = count, codec
         self._lives: list[MemoryLife] = []
-        noted = GossipDriver.note
+        gossips: dict[str, GossipDriver] = {}
+        created, initiate = GossipDriver.__init__, ExchangeIO.initiate
 
-        def note(gossip: GossipDriver, report: ExchangeReport) -> None:
-            began = asyncio.get_running_loop().time() - report.seconds
-            if report.outcome is Outcome.COMPLETE and report.moved and began >= gossip.all_stopped_since:
-                self.sent[gossip.identity.name] += 1
-            noted(gossip, report)
+        def create(gossip: GossipDriver, *given: Any, **named: Any) -> None:
+            created(gossip, *given, **named)
+            gossips[gossip.identity.name] = gossip
 
-        patch.setattr(GossipDriver, "note", note)
-        initiate = ExchangeIO.initiate
-
-        def start(
+        async def start(
             engine: ExchangeIO, peer: NodeId, address: Address, coding: Encoding, *, fraction: float
-        ) -> Awaitable[ExchangeReport]:
-            if engine._identity.name == "n0" and self._others_train:
+        ) -> ExchangeReport:
+            name = engine._identity.name
+            if name == "n0" and self._others_train:
                 self.started.append(coding)
-            return initiate(engine, peer, address, coding, fraction=fraction)
+            # The initiator decides: the news of its last step may overtake an exchange that it has begun in training.
+            have_all_stopped = gossips[name].all_stopped_since < math.inf
+            report = await initiate(engine, peer, address, coding, fraction=fraction)
+            if have_all_stopped and report.outcome is Outcome.COMPLETE and report.moved:
+                self.sent.update((name, peer.name))
+            return report
 
+        patch.setattr(GossipDriver, "__init__", create)
         patch.setattr(ExchangeIO, "initiate", start)
 
     @property
