@@ -274,7 +274,9 @@ def _division(trial: Trial) -> Iterator[Difference]:
     steps = [note["shares"] for notes in trial.nodes.values() for note in _of(notes, "shares")]
     # One machine has short steps, too, at the ends of its epochs.
     divided = [shares for shares in steps if shares not in alone]
-    if odd := [one for one in divided if not _stand_for(one, whole)]:
+    unequal = [one for one in divided if (max(one) - min(one)) * len(one) > 1e-4]
+    passes = sum(trial.habits.epochs + len(_of(notes, "start")) for notes in trial.nodes.values())
+    if odd := [one for one in divided if not _stand_for(one, whole)] or unequal[passes:]:
         yield "gradient", f"{len(odd)} steps have weights such as {odd[0]}, one machine {whole}"
     if len(divided) < len(steps) / 2 and trial.habits.event == "none":
         yield "division", f"only {len(divided)} of {len(steps)} steps were divided"
