@@ -71,17 +71,14 @@ for at in range(300):
 """
 
 
-@pytest.mark.parametrize("gain", ["--adascale", "--no-adascale"])
-async def test_each_iteration_of_a_fixed_order_is_trained_by_some_node(nodes: Nodes, gain: str) -> None:
+async def test_each_iteration_of_a_fixed_order_is_trained_by_some_node(nodes: Nodes) -> None:
     trained = []
-    for node in await two_nodes(nodes, IN_ORDER, gain):
+    for node in await two_nodes(nodes, IN_ORDER):
         assert await node.ended() == 0, node.text()
         assert not node.script_warnings()
         trained.append(set(re.findall(r"trains (\d+)", node.text())))
     assert len(trained[0] | trained[1]) >= 290
-    # Neighboring batches share 15 of their 16 rows, so the gain is near 1, and its extra samples repeat most steps.
-    if gain == "--no-adascale":
-        assert min(map(len, trained)) < 240
+    assert min(map(len, trained)) < 240
 
 
 async def test_nodes_that_train_on_the_whole_data_in_each_step_stop(nodes: Nodes) -> None:

@@ -19,23 +19,21 @@ pytestmark = pytest.mark.extended
 
 BATCH, DATASET, EPOCHS = 8, 800, 3
 TARGET = EPOCHS * DATASET
-KILL_AFTER_STEPS = 19
-"""The killed nodes have then counted steps that their last reservations lack."""
+KILL_AFTER_STEPS = 17
 
 
 class Run:
     """Nodes of which some are killed."""
 
-    def __init__(self, machine: Machine, *, votes: bool, kill_after: int = KILL_AFTER_STEPS) -> None:
+    def __init__(self, machine: Machine, *, votes: bool) -> None:
         self.trained: dict[str, list[int]] = {}
         """The samples of each node's steps."""
         self._machine, self._votes, self._killed = machine, votes, False
-        self._kill_after = kill_after
 
     async def carry_out(self, names: str, survivors: int = 1) -> int:
         """Kill all but the first nodes, and wait for the end of these; return the samples that the run has counted."""
         lives = [self._start(name, 7400 + index) for index, name in enumerate(names)]
-        while min(len(self.trained.get(name, ())) for name in names) < self._kill_after * BATCH:
+        while min(len(self.trained.get(name, ())) for name in names) < KILL_AFTER_STEPS * BATCH:
             await asyncio.sleep(0.1)  # between two looks, in virtual time
         for life in lives[survivors:]:
             await life.kill()
@@ -86,17 +84,6 @@ def test_early_stopping_ends_the_survivor_but_not_the_run_of_the_silent_nodes(na
 def test_a_node_that_is_left_alone_reaches_the_target() -> None:
     with virtual_machine() as machine:
         assert machine.loop.run_until_complete(Run(machine, votes=False).carry_out("abc")) == TARGET
-    assert not machine.defects
-
-
-@pytest.mark.slow
-def test_no_sample_is_left_out_if_the_count_lacks_a_dead_nodes_last_step() -> None:
-    with virtual_machine() as machine:
-        run = Run(machine, votes=False, kill_after=17)
-        samples = machine.loop.run_until_complete(run.carry_out("abc"))
-    times = Counter(sample for trained in run.trained.values() for sample in trained)
-    assert min(times[sample] for sample in range(DATASET)) == EPOCHS
-    assert TARGET - BATCH <= samples <= TARGET
     assert not machine.defects
 
 

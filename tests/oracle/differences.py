@@ -274,21 +274,10 @@ def _division(trial: Trial) -> Iterator[Difference]:
     steps = [note["shares"] for notes in trial.nodes.values() for note in _of(notes, "shares")]
     # One machine has short steps, too, at the ends of its epochs.
     divided = [shares for shares in steps if shares not in alone]
-    unequal = [one for one in divided if (max(one) - min(one)) * len(one) > 1e-4]
-    passes = sum(trial.habits.epochs + len(_of(notes, "start")) for notes in trial.nodes.values())
-    if odd := [one for one in divided if not _stand_for(one, whole)] or unequal[passes:]:
+    if odd := [one for one in divided if any(abs(share * len(one) - sum(whole)) > 1e-4 for share in one)]:
         yield "gradient", f"{len(odd)} steps have weights such as {odd[0]}, one machine {whole}"
     if len(divided) < len(steps) / 2 and trial.habits.event == "none":
         yield "division", f"only {len(divided)} of {len(steps)} steps were divided"
-
-
-def _stand_for(shares: list[float], whole: list[float]) -> bool:
-    """Return whether a part's weights are equal, and add up to a whole step's.
-
-    In a plain loop, the first micro-batch of a pass is always real, and so stands only for itself.
-    """
-    drawn = shares[1:] if shares[1:] and shares[0] == whole[0] else shares
-    return abs(sum(shares) - sum(whole)) <= 1e-4 and (max(drawn) - min(drawn)) * len(drawn) <= 1e-4
 
 
 def _passes(trial: Trial) -> Iterator[Difference]:

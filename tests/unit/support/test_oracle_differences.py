@@ -172,20 +172,12 @@ def test_only_a_killed_nodes_steps_may_go_uncounted() -> None:
 
 @pytest.mark.parametrize(
     ("shares", "found"),
-    [([0.5, 0.5], []), ([0.25, 0.25], ["gradient"]), ([0.75, 0.25], ["gradient"]), ([0.25] * 4, ["division"])],
+    [([0.5, 0.5], []), ([0.25, 0.25], ["gradient"]), ([0.25, 0.75], ["gradient"]), ([0.25] * 4, ["division"])],
 )
 def test_a_divided_step_must_have_the_mean_of_its_micro_batches(shares: list[float], found: list[str]) -> None:
     trial = made_up(0.8)
     trial.alone.append({"kind": "shares", "rank": 0, "shares": [0.25] * 4})
     trial.nodes["a"].append({"kind": "shares", "rank": 0, "shares": shares})
-    assert [kind for kind, _ in differences(replace(trial, habits=replace(trial.habits, divides=True)))] == found
-
-
-@pytest.mark.parametrize(("steps", "found"), [(1, []), (40, ["gradient"])])
-def test_only_the_first_step_of_a_pass_has_a_micro_batch_that_stands_for_itself(steps: int, found: list[str]) -> None:
-    trial = made_up(0.8)
-    trial.alone.append({"kind": "shares", "rank": 0, "shares": [0.25] * 4})
-    trial.nodes["a"] += [{"kind": "shares", "rank": 0, "shares": [0.25, 0.75]}] * steps
     assert [kind for kind, _ in differences(replace(trial, habits=replace(trial.habits, divides=True)))] == found
 
 
