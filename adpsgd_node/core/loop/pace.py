@@ -7,7 +7,6 @@ with the run trains its next step. One that is behind makes dry steps, which tak
 from __future__ import annotations
 
 import enum
-from collections import defaultdict
 from random import Random
 
 LEAST_SPREAD = 5
@@ -76,42 +75,42 @@ def choose_part(wanted: float, whole: int, lead: float, steps_left: float) -> fl
 class MicroBatchDraw:
     """Draws the real micro-batches of one script's divided steps.
 
-    The real micro-batches of a step share its whole weight, and over time each place in the step gets as much of it. So
-    the mean gradient is that of the whole step, however the script weights its micro-batches.
+    Each place in a step is equally likely to be real, and a real micro-batch has the inverse of its chance as its
+    weight. So the mean gradient is that of the whole step, however the script weights its micro-batches.
 
-    The places that have had the least weight are next, and chance decides among equal ones. If each place has a task of
-    its own, independent draws would add much noise.
+    The places are dealt as from a shuffled deck, so all have had their turn before one is real again. If each place has
+    a task of its own, independent draws would add much noise.
     """
 
     def __init__(self, dice: Random) -> None:
         self._dice = dice
-        self._sums: defaultdict[range, defaultdict[int, float]] = defaultdict(lambda: defaultdict(float))
-        """For places that take turns with each other, the sum of each one's weights so far."""
+        self._decks: dict[range, list[int]] = {}
+        """What is left of the deck of some places. A pass's first step has other places to draw than the later ones."""
 
     def weights(self, part: int, whole: int, *, first: int = 0, needs_last: bool = False) -> list[float]:
         """Return the weight of each micro-batch of a step; 0 for a dry one.
 
-        A micro-batch that must be real takes its turn early, and sits out a later one. If it must be real too often for
-        that, it stands only for itself, and the step may have more real micro-batches than `part`.
+        One that must be real stands only for itself, so a step may have more real micro-batches than `part`.
 
         first: the micro-batches at the start that must be real.
         needs_last: whether the last one must be real, as ranks exchange their gradients in its backward pass.
         """
-        places = range(whole - needs_last)
-        if first and self._is_ahead(places, first):
-            places, first = places[first:], 0
-        count = max(1, first, part - (whole - len(places)))
+        places = range(first, whole - needs_last)
+        count = max(1, part - first - needs_last)
         if count >= len(places):
             return [1.0] * whole
-        sums, others = self._sums[places], list(places[first:])
-        self._dice.shuffle(others)
         weights = [0.0 if place in places else 1.0 for place in range(whole)]
-        for place in [*places[:first], *sorted(others, key=sums.__getitem__)][:count]:
+        for place in self._deal(places, count):
             weights[place] = len(places) / count
-            sums[place] += weights[place]
         return weights
 
-    def _is_ahead(self, places: range, first: int) -> bool:
-        """Return whether one of the first places leads another by more than the largest weight of a micro-batch."""
-        sums = [self._sums[places][place] for place in places]
-        return max(sums[:first]) > min(sums) + len(places)
+    def _deal(self, places: range, count: int) -> list[int]:
+        deck = self._decks.get(places, [])
+        dealt, deck = deck[:count], deck[count:]
+        if missing := count - len(dealt):
+            fresh = self._dice.sample([place for place in places if place not in dealt], missing)
+            deck = [place for place in places if place not in fresh]
+            self._dice.shuffle(deck)
+            dealt += fresh
+        self._decks[places] = deck
+        return dealt
