@@ -368,8 +368,12 @@ class SampleSharing:
         return self._own_count.update(own, repeated, was_frozen=self._was_frozen())
 
     def pulse(self) -> None:
-        """Note that the daemon is awake. Call this about once a second."""
+        """Note that the daemon is awake, and complete the counts of dead nodes. Call this about once a second."""
         self._without_repeats()
+        if self._protocol is not None:
+            # No node trains again what a reservation lists as trained, so those samples would never be counted.
+            for node, samples in self._protocol.last_counts(asyncio.get_running_loop().time()).items():
+                self._membership.swim.progress.hear_last_count(node, samples)
 
     def _was_frozen(self) -> bool:
         """Return whether the script has trained beside other nodes without its daemon, since the last call."""

@@ -217,6 +217,10 @@ class AssignmentProtocol:
         below = Ranges(((0, self.assignment.completed_offset),) if self.assignment.completed_offset else ())
         return below | self._reservations.trained() | self._holdings.trained
 
+    def last_counts(self, now: float) -> dict[NodeId, int]:
+        """Return the samples that each dead node had counted at its last reservation, which may be its last word."""
+        return {last.node: last.counted for last in self._reservations.gone(now) if last.counted and last.heir is None}
+
     def draw(self, samples: int, now: float) -> Ranges:
         """Return up to `samples` positions to train next, all of one pass. The result is empty if none are held."""
         idle = not self._holdings.under_way

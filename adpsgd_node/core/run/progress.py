@@ -84,6 +84,13 @@ class ProgressCounter:
         """Merge entries from another node, except any about the owner, which alone knows its own count."""
         return self.merge(entry for entry in entries if entry.node != self._owner)
 
+    def hear_last_count(self, node: NodeId, samples: int) -> None:
+        """Raise the entry of a node that is gone to so many samples. Its steps and extra samples grow in proportion."""
+        known = self.of(node)
+        if 0 < known.samples < samples:
+            steps, extra = known.steps * samples // known.samples, known.extra * samples // known.samples
+            self.hear([ProgressEntry(node, steps, samples, extra)])
+
     def add_script_checkpoint(self, steps: int, samples: int, extra: int = 0) -> bool:
         """Count further training that only a checkpoint of the script has; return whether anything grew."""
         known = self.of(SCRIPT_CHECKPOINT)

@@ -108,3 +108,11 @@ def test_a_nodes_counters_pause_while_it_trains_samples_again() -> None:
     assert count.update(Totals(12, 96, 24), repeated=16) == Totals(10, 80, 20)
     assert count.update(Totals(12, 96, 24), repeated=24) == Totals(10, 80, 20), "the script has yet to count the step"
     assert count.update(Totals(14, 112, 28), repeated=24) == Totals(11, 88, 22), "a step still has 8 samples"
+
+
+@pytest.mark.parametrize(("last", "totals"), [(88, Totals(11, 88, 22)), (72, Totals(10, 80, 20))])
+def test_a_dead_nodes_last_count_only_raises_its_entry(last, totals) -> None:
+    counter = ProgressCounter(owner=A)
+    counter.hear([ProgressEntry(B, 10, 80, 20)])
+    counter.hear_last_count(B, last)
+    assert counter.totals() == totals
