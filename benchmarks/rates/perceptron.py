@@ -65,3 +65,13 @@ class Perceptron:
     def _teacher(self) -> tuple[Tensor, Tensor]:
         draws = torch.Generator().manual_seed(0)
         return torch.randn(INPUTS, WAVES, generator=draws) / 3.5, torch.randn(WAVES, self.outputs, generator=draws)
+
+
+@dataclass(frozen=True)
+class ProductPerceptron(Perceptron):
+    """Fits a sine plus a product of two inputs. Its loss still falls fast at the end of a short run."""
+
+    def draw(self, rows: int, batch: int, draws: torch.Generator) -> Tensor:
+        points = torch.randn(rows, batch, INPUTS + 1, generator=draws)
+        points[..., -1] = points[..., :4].sum(-1).sin() + points[..., 4] * points[..., 5] + self.noise * points[..., -1]
+        return points

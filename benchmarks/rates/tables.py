@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rates.case import Case, Script
 from rates.convolutional import Convolutional
 from rates.model import Model
-from rates.perceptron import Perceptron
+from rates.perceptron import Perceptron, ProductPerceptron
 from rates.store import Store
 
 DOUBTFUL, SEEDS = 1.005, 3
@@ -76,6 +76,7 @@ def repeats() -> Iterator[Cell]:
         "noisy targets, half the rate": replace(EARLY_BEST, learning_rate=0.005),
         "clean targets": clean,
         "clean targets, a tenth of the rate": replace(clean, learning_rate=0.001),
+        "clean products": replace(EARLY_BEST, problem=ProductPerceptron(128)),
         "fine-tuning": tuned,
         "fine-tuning, eight times the rate": replace(tuned, learning_rate=0.008),
     }

@@ -179,9 +179,9 @@ class Controller:
         if is_one_pass or not (self.epoch_samples and batch and is_measured) or self.divisor > 1:
             return gain
         similarity = estimates.gradient_similarity.value
-        part = noise_limited(estimates.ceiling.reach, similarity, self.epoch_samples / batch) * (1 - gain.outer_part)
+        part = noise_limited(estimates.ceiling.reach, similarity, self.epoch_samples / batch, estimates.loss_fall.left)
         by_gradients = 1 / (1 + (gain.machines - 1) * similarity)
-        return replace(gain, credit=part * max(0.0, by_gradients - gain.weight))
+        return replace(gain, credit=part * (1 - gain.outer_part) * max(0.0, by_gradients - gain.weight))
 
     def steps_with_gain(self, now: float) -> int:
         """Return how many further steps may have the gain, unless this node averages again before.

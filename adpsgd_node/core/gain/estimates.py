@@ -16,6 +16,7 @@ from adpsgd_node.core.gain.instability import (
     Trust,
     adaptation,
 )
+from adpsgd_node.core.gain.repeats import LossFall
 from adpsgd_node.core.gain.rule import Gain, outer_part_at
 from adpsgd_node.core.gain.smoothing import Arrival, Lengths, smoothed
 
@@ -117,6 +118,7 @@ class Estimates:
         self.interval = Interval()
         self.oscillation = Oscillation()
         self.trust = Trust()
+        self.loss_fall = LossFall()
         self.ceiling = Ceiling(ceiling)
         self.arrival = Arrival()
         self.steps = 0
@@ -141,6 +143,7 @@ class Estimates:
         self.steps += stride.steps
         self.oscillation.turned(stride)
         self.trust.stepped(stride, loss)
+        self.loss_fall.add(loss, stride.steps)
         self.ceiling.stepped(stride)
         if self.gradient_similarity.count:  # steps that the node makes alone are no warm-up for a higher gain
             self.ceiling.warm_up(stride.steps / divisor, calm=not self.backs_off)

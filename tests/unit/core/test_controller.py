@@ -23,6 +23,7 @@ def trained(
     like_adam=True,
     sampled=lambda _, gradient: gradient,
     heard=lambda signal: signal,
+    loss=lambda _: 1.0,
 ):
     """Return the controller of one of two nodes."""
     nodes, progress, draws = [NodeId(name, 1) for name in "ab"], ProgressCounter(), np.random.default_rng(0)
@@ -38,7 +39,7 @@ def trained(
             controller.count(step, nodes, 8, divides=False)
             controller.sampled(sampled(step, vector(OF_GRADIENTS)), adaptive=True, like_adam=like_adam)
             stride = Stride(steps=interval, length=1.0, turn=0.9, reach=reach)
-            signals.append(controller.signal(encoded(vector(OF_CHANGES)), stride, 1.0))
+            signals.append(controller.signal(encoded(vector(OF_CHANGES)), stride, loss(step)))
         for own, controller in enumerate(controllers):
             received = heard(signals[1 - own])
             controller.exchanged(nodes[1 - own], signals[own], received, steps_during=0, interval_steps=interval)
@@ -133,3 +134,21 @@ def test_the_gradients_of_sgd_and_muon_give_the_noise_but_not_the_gain():
     controller = trained(like_adam=False)
     assert controller.gain().factor == pytest.approx(BY_CHANGES, abs=0.02)
     assert controller.estimates.noise == pytest.approx(1 - OF_GRADIENTS, abs=0.02)
+
+
+LOSSES = {
+    "it stays": (lambda step: 1 + step % 2 / 10, True),
+    "it is not logged": (lambda _: np.nan, True),
+    "it is negative": (lambda step: -1.0 - step, True),
+    "it falls": (lambda step: 0.99**step, False),
+    "it falls, and is logged rarely": (lambda step: 0.99 ** (step // 50 * 50), False),
+}
+
+
+@pytest.mark.parametrize(("loss", "has_credit"), LOSSES.values(), ids=LOSSES)
+def test_a_small_data_set_is_spared_extra_samples_unless_its_loss_falls_by_much(loss, has_credit):
+    controller = trained(reach=0.1, loss=loss)
+    controller.epoch_samples = 40 * 8
+    gain = controller.gain()
+    assert gain.factor < 1.5
+    assert gain.weight == pytest.approx((BY_GRADIENTS if has_credit else gain.factor) / 2, abs=0.02)
