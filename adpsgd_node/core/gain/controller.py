@@ -14,7 +14,7 @@ from adpsgd_node.core.gain.estimates import Estimates, warmed_up
 from adpsgd_node.core.gain.instability import DOUBLING_STEPS, Stride
 from adpsgd_node.core.gain.interval import Link, Situation, best_interval
 from adpsgd_node.core.gain.participants import LATELY_INTERVALS, Activity, MeanSpeed, Participants, batch_part
-from adpsgd_node.core.gain.repeats import noise_limited
+from adpsgd_node.core.gain.repeats import Loan, noise_limited
 from adpsgd_node.core.gain.rule import Gain, RuledOut, limited
 from adpsgd_node.core.gain.signal import LEAST_BATCH, GainSignal
 from adpsgd_node.core.gain.vectors import GradientScale, cosine, encoded
@@ -61,6 +61,7 @@ class Controller:
         self._speed, self._own_speed = MeanSpeed(), MeanSpeed(first_steps=DOUBLING_STEPS)
         self._nodes = self._counted = 1
         """n, and the number of nodes whose speeds make up m."""
+        self._loan = Loan()
         self._reference_batch = 0
         self._counted_at = self._part_chosen_at = -math.inf
         self._scale, self._gradient = GradientScale(), b""
@@ -172,16 +173,21 @@ class Controller:
         return self._with_credit(self.estimates.arrival.counted(gain))
 
     def _with_credit(self, gain: Gain) -> Gain:
-        """Return the gain with a higher weight, as far as noise limits a model that sees its data again and again."""
+        """Return the gain with the weight that `core/gain/repeats.py` gives a run over a small data set."""
+        spare, loss_left = gain.weight - 1 / gain.machines, self.estimates.loss_fall.left
+        return replace(gain, credit=self._loan.credit(self._step, self._offered_credit(gain), spare, loss_left))
+
+    def _offered_credit(self, gain: Gain) -> float:
+        """Return how much more a sample may count, as far as noise limits a model that sees its data many times."""
         estimates, batch = self.estimates, self._reference_batch
         is_one_pass = 0 < self.target_samples <= self.epoch_samples + batch
         is_measured = gain.nodes > 1 and estimates.has_gradients and estimates.like_adam and not self.ruled_out
         if is_one_pass or not (self.epoch_samples and batch and is_measured) or self.divisor > 1:
-            return gain
+            return 0.0
         similarity = estimates.gradient_similarity.value
         part = noise_limited(estimates.ceiling.reach, similarity, self.epoch_samples / batch, estimates.loss_fall.left)
         by_gradients = 1 / (1 + (gain.machines - 1) * similarity)
-        return replace(gain, credit=part * (1 - gain.outer_part) * max(0.0, by_gradients - gain.weight))
+        return part * (1 - gain.outer_part) * max(0.0, by_gradients - gain.weight)
 
     def steps_with_gain(self, now: float) -> int:
         """Return how many further steps may have the gain, unless this node averages again before.

@@ -6,8 +6,9 @@ limited by that noise, and not by the distance. The nodes are then ahead of one 
 small data set brings them past their best model. So there, a sample counts up to what the gradients' similarity alone
 would allow.
 
-A training loss that falls by much shows the opposite: the model still has much to learn, and needs the distance. The
-constants were chosen by the table `repeats` of `benchmarks/rates`.
+A training loss that falls by much shows the opposite: the model still has much to learn, and needs the distance. That
+shows only after a while, so the spared samples are a *loan*, which the node then trains after all. The constants were
+chosen by the table `repeats` of `benchmarks/rates`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ LOSS_LEFT = (0.55, 0.75)
 """The same for the training loss, as a part of its first value."""
 FIRST_STEPS, RECENT_STEPS = 4, 10
 """The steps over which the first and the present training loss are averaged."""
+REPAID_PART = 0.5
+"""The part of its speed-up above 1 that a node gives up while it repays its loan."""
 
 
 class LossFall:
@@ -49,6 +52,24 @@ class LossFall:
         else:
             self._recent += (loss - self._recent) * min(1.0, covered / min(RECENT_STEPS, self._steps / 2))
         self._last, self._steps_at_last = loss, self._steps
+
+
+class Loan:
+    """The extra samples that one node has been spared, in its steps."""
+
+    def __init__(self) -> None:
+        self._owed = 0.0
+        self._step = 0
+
+    def credit(self, step: int, offered: float, spare: float, loss_left: float) -> float:
+        """Return what a sample counts beyond the gain's share; a negative value while the node repays.
+
+        offered: the credit by `noise_limited`. spare: by how much the share is above its least value.
+        """
+        credit = -REPAID_PART * spare if self._owed > 0 and loss_left < LOSS_LEFT[0] else offered
+        self._owed += max(0, step - self._step) * credit
+        self._step = step
+        return credit
 
 
 def noise_limited(reach: float, similarity: float, epoch_steps: float, loss_left: float) -> float:

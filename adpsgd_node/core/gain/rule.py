@@ -88,7 +88,7 @@ class Gain:
     arriving: float = 1.0
     """The part of the factor that reaches the model at present. It is below 1 while the buffer of smoothing fills."""
     credit: float = 0.0
-    """What a sample counts beyond the factor's share, as averaging removes noise; see `repeats.py`."""
+    """What a sample counts beyond the factor's share, or below it if negative; see `repeats.py`."""
 
     @classmethod
     def of(

@@ -7,6 +7,7 @@ import pytest
 
 from adpsgd_node.core.gain.controller import Controller
 from adpsgd_node.core.gain.instability import Stride
+from adpsgd_node.core.gain.repeats import Loan
 from adpsgd_node.core.gain.vectors import encoded
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
 from adpsgd_node.ids import NodeId
@@ -152,3 +153,11 @@ def test_a_small_data_set_is_spared_extra_samples_unless_its_loss_falls_by_much(
     gain = controller.gain()
     assert gain.factor < 1.5
     assert gain.weight == pytest.approx((BY_GRADIENTS if has_credit else gain.factor) / 2, abs=0.02)
+
+
+def test_spared_samples_are_trained_once_the_loss_has_fallen():
+    loan = Loan()
+    spared = [loan.credit(step, 0.25, 0.25, 1.0) for step in range(1, 11)]
+    later = [loan.credit(step, 0.0, 0.25, 0.3) for step in range(11, 100)]
+    assert (sum(spared), sum(later)) == (2.5, -2.5)
+    assert min(later) == -0.125, "the run stays faster than one machine"
