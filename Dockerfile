@@ -47,7 +47,7 @@ FROM python:3.11-slim
 ARG REVISION=""
 ARG WITH_COMPILER=""
 LABEL org.opencontainers.image.title="adpsgd-node" \
-      org.opencontainers.image.version="0.9.0.dev0" \
+      org.opencontainers.image.version="0.9.0" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.description="Asynchronous decentralized parallel SGD as a peer-to-peer training daemon" \
       org.opencontainers.image.licenses="Apache-2.0"

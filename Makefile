@@ -202,7 +202,7 @@ check-manifests:
 	PYTHON=$(PYTHON) k8s/check
 
 # Look into the image IMAGE and run it; CONTAINERS is what runs containers here: docker or podman.
-IMAGE ?= adpsgd-node:0.9.0.dev0
+IMAGE ?= adpsgd-node:0.9.0
 CONTAINERS ?= docker
 check-image:
 	@CONTAINERS="$(CONTAINERS)" $(PYTHON) k8s/check_image.py $(IMAGE)

@@ -25,7 +25,7 @@ x-environment: &environment
   OMP_NUM_THREADS: "1"
 
 x-node: &node
-  image: adpsgd-node:0.9.0.dev0
+  image: adpsgd-node:0.9.0
   # Passes over the digits by all nodes together: EPOCHS=1000 docker compose up --detach
   # The number is part of the command, so that it goes when your own script replaces the command.
   command: ["up", "--epochs=${EPOCHS:-200}"]

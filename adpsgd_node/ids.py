@@ -10,7 +10,7 @@ import functools
 import re
 from typing import NamedTuple, NewType
 
-RELEASE = "0.9.0.dev0"
+RELEASE = "0.9.0"
 """Version of the code that this process runs. The installed metadata would not do: pip may replace it meanwhile."""
 
 PROTOCOL_VERSION = 2

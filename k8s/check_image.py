@@ -146,7 +146,7 @@ def run(image: str) -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("image", nargs="?", default="adpsgd-node:0.9.0.dev0")
+    parser.add_argument("image", nargs="?", default="adpsgd-node:0.9.0")
     options = parser.parse_args()
     try:
         result = {"image": options.image, **look(options.image), **run(options.image)}

@@ -16,4 +16,4 @@ configMapGenerator:
       - node.toml
 images:
   - name: adpsgd-node
-    newTag: "0.9.0.dev0"
+    newTag: "0.9.0"

@@ -1,6 +1,6 @@
 """Run the dev overlay on a real cluster and hurt it: `make e2e-kube`, on the cluster that kubectl points to.
 
-The image adpsgd-node:0.9.0.dev0 must be there, and nothing of an earlier run in the namespace. Progress goes to
+The image adpsgd-node:0.9.0 must be there, and nothing of an earlier run in the namespace. Progress goes to
 stderr; the last line of stdout is one JSON object. Everything is removed at the end, unless `--keep`.
 
 KUBECTL names another kubectl; RENDER_FILTER a command that the manifests pass through, for a cluster that is older than

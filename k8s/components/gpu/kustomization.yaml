@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 images:
   - name: adpsgd-node
-    newTag: "0.9.0.dev0-cuda"
+    newTag: "0.9.0-cuda"
 patches:
   - path: gpu.yaml
   - target:
