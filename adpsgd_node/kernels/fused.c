@@ -10,6 +10,7 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
+#include <stdatomic.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -598,7 +599,14 @@ static PyObject *py_move_codes(PyObject *self, PyObject *args) {
     Py_RETURN_NONE;
 }
 
+/* Completes this thread's earlier accesses to memory before its later ones begin; see model_buffer/ordering.py. */
+static PyObject *py_fence(PyObject *self, PyObject *unused) {
+    atomic_thread_fence(memory_order_seq_cst);
+    Py_RETURN_NONE;
+}
+
 static PyMethodDef methods[] = {
+    {"fence", py_fence, METH_NOARGS, "fence()"},
     {"compare", py_compare, METH_VARARGS,
      "compare(theirs, mine, narrow) -> three sums of squares, and the largest of theirs - mine"},
     {"move", py_move, METH_VARARGS, "move(total, theirs, mine, factor, narrow)"},

@@ -11,6 +11,7 @@ each header field has one writer while the script trains.
 - `header` has the counters, flags and requests at the start of the buffer.
 - `assigned_table` is the part of the header that tells the trainer which samples to train.
 - `agreement_table` is the part through which the trainer asks for the agreed model of an epoch.
+- `ordering` puts fences around the counters and flags, on processors that reorder accesses to memory.
 - `rank_memory` and `ring` are a separate memory, through which rank 0 of a node leads the node's other ranks.
 
 The trainer may be killed at any point, so both implementations can be repaired without losing a delta or applying it

@@ -10,6 +10,7 @@ import ctypes
 import enum
 
 from adpsgd_node.core.agreement.message import MAX_LISTED
+from adpsgd_node.model_buffer.ordering import OrderedFields
 
 
 class Stage(enum.IntEnum):
@@ -45,7 +46,7 @@ class Refusal(enum.IntEnum):
     """The round would take too much of the budget of bytes."""
 
 
-class AgreementTable(ctypes.Structure):
+class AgreementTable(OrderedFields, ctypes.Structure):
     """The trainer writes the fields up to `stops_early`, and the daemon the others."""
 
     due: int

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.assignment.ranges import Ranges
+from adpsgd_node.model_buffer.ordering import ordered
 
 ENTRIES = 56
 """Most ranges that the table holds at a time."""
@@ -50,7 +51,7 @@ class AssignedTable:
     """The table of assigned positions, in `ASSIGNED_TABLE_BYTES` of shared memory. Zeroed memory is an empty table."""
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
-        self._words = memoryview(memory[:_FIRST_ENTRY].view(np.uint64))  # type: ignore[arg-type]
+        self._words = ordered(memoryview(memory[:_FIRST_ENTRY].view(np.uint64)))  # type: ignore[arg-type]
         self._ranges = memoryview(memory[_FIRST_ENTRY : _FIRST_ENTRY + 16 * ENTRIES].view(np.uint64))  # type: ignore[arg-type]
         self._reserve, self._early = memory[_FIRST_ENTRY + 16 * ENTRIES :].view(np.uint64).reshape(2, LISTED, 2)
 

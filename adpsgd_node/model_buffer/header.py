@@ -3,7 +3,7 @@
 The fields lie at fixed offsets, and each is written by only one of the two processes. The trainer's and the daemon's
 fields lie in separate cache lines, so that neither process slows the other down. Each number is one aligned machine
 word, so the other process reads the old or the new value, never a mix. A counter is written after the data that it
-announces, which relies on the other process seeing writes in their order. x86-64 guarantees that; aarch64 does not.
+announces, and `ordering` makes the other process see these writes in their order.
 
 The header also holds the values that the script logs (`LoggedTable`), the samples that the trainer is assigned
 (`AssignedTable`), the reports by which nodes share a stream (`LaneTable`), the requests for an epoch's agreed model
@@ -31,6 +31,7 @@ from adpsgd_node.core.run.run_state import Plateau
 from adpsgd_node.model_buffer.agreement_table import AgreementTable
 from adpsgd_node.model_buffer.assigned_table import ASSIGNED_TABLE_BYTES, AssignedTable
 from adpsgd_node.model_buffer.lane_table import LANE_TABLE_BYTES, LaneTable
+from adpsgd_node.model_buffer.ordering import OrderedFields, ordered
 
 HEADER_BYTES = 40960
 STEP_SECONDS_ENTRIES = 1024
@@ -178,7 +179,7 @@ class _StepSize:
 
 
 @_with_native_numbers
-class Header(ctypes.Union):
+class Header(OrderedFields, ctypes.Union):
     """Reads and writes the fields of the header in `memory`, a uint8 array of at least `HEADER_BYTES`.
 
     While the script trains, the trainer writes the fields up to `remarks`, and the daemon those from `command` on. One
@@ -427,7 +428,7 @@ class Header(ctypes.Union):
         self.words: dict[str, memoryview[Any]] = {WHOLE: self.memory.data.cast("Q"), REAL: self.memory.data.cast("d")}
         """The memory as words, for each format. These are memoryviews, as numpy takes three times as long to access a
         single value."""
-        self._run = self.memory[_DAEMON : _DAEMON + 32].data.cast("Q")  # command, steps, samples, target
+        self._run = ordered(self.memory[_DAEMON : _DAEMON + 32].data.cast("Q"))  # command, steps, samples, target
         self.from_daemon = self.memory[_DAEMON:_REMARKS].data
         """The bytes of the daemon's numbers. One comparison with an earlier copy shows whether there is any news."""
         self.step_seconds: npt.NDArray[np.float32] = self.memory[_RING : _RING + 4 * STEP_SECONDS_ENTRIES].view(
@@ -452,7 +453,7 @@ class Header(ctypes.Union):
         """The requests for the agreed model of an epoch."""
         self.gradient: npt.NDArray[np.float32] = self.memory[_GRADIENT:_AGREEMENT].view(np.float32)
         """The latest sample of the gradient; written by the trainer."""
-        self._digests = self.memory[_DIGESTS:].view(np.uint32)[: COMPARED_STEPS + 1]
+        self._digests = ordered(self.memory[_DIGESTS:].view(np.uint32)[: COMPARED_STEPS + 1])
 
     @property
     def batch_digests(self) -> BatchDigests:
@@ -524,7 +525,7 @@ class LoggedTable:
     """
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
-        self._count: npt.NDArray[np.uint64] = memory[:8].view(np.uint64)
+        self._count: npt.NDArray[np.uint64] = ordered(memory[:8].view(np.uint64))
         entries = memory[_FIRST_ENTRY : _FIRST_ENTRY + MAX_LOGGED * _ENTRY.itemsize].view(_ENTRY)
         self._values: npt.NDArray[np.float64] = entries["value"]
         self._steps: npt.NDArray[np.uint64] = entries["step"]

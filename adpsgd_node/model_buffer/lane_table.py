@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from adpsgd_node.core.assignment.lanes import MAX_GIFTS, Gift, LaneReport
+from adpsgd_node.model_buffer.ordering import ordered
 
 _FIRST_GIFT, _GIFT_WORDS = 8, 5
 LANE_TABLE_BYTES = 8 * (_FIRST_GIFT + _GIFT_WORDS * MAX_GIFTS)
@@ -17,7 +18,7 @@ class LaneTable:
     """Holds one `LaneReport` in `LANE_TABLE_BYTES`, for one writer and one reader. Zeroed memory holds none."""
 
     def __init__(self, memory: npt.NDArray[np.uint8]) -> None:
-        self._words = memory.view(np.float64)
+        self._words = ordered(memory.view(np.float64))
 
     @property
     def version(self) -> int:

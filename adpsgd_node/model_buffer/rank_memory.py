@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from adpsgd_node.model_buffer.ordering import ordered
 from adpsgd_node.model_buffer.ring import RingBuffer
 from adpsgd_node.system.linux import memory_file
 
@@ -50,11 +51,11 @@ class RankMemory:
         memory = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
         self._numbers = memory[:_HEAD].view(np.uint64)
         self._numbers[:3] = readers, slots, rows
-        self.notice = memory[_HEAD : _HEAD + _NOTICE_BYTES].view(np.uint64)
+        self.notice = ordered(memory[_HEAD : _HEAD + _NOTICE_BYTES].view(np.uint64))
         """Four words that tell the ranks, between two steps, that their node leaves. The first word is set to 1 after
         the others are written. These are the step at which the ranks leave, the number of the call of `leave_if_told`
         at which they leave, and the exit code."""
-        self.meeting = memory[_HEAD + _NOTICE_BYTES :].view(np.uint64)[: _MEETING_WORDS + readers]
+        self.meeting = ordered(memory[_HEAD + _NOTICE_BYTES :].view(np.uint64)[: _MEETING_WORDS + readers])
         """Three words that rank 0 writes, and one for each other rank, by which the ranks meet between two steps."""
         rings, at = [], mmap.PAGESIZE
         for form, size in zip(forms, sizes, strict=True):

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from adpsgd_node.model_buffer.ordering import ordered
+
 MAX_READERS = 63
 """Most processes that can read one ring."""
 _COUNTERS_BYTES = 8 * (1 + MAX_READERS)
@@ -25,7 +27,7 @@ class RingBuffer:
         """Lay the ring over `memory`, which has `RingBuffer.size(...)` bytes and is mapped by all processes."""
         self.length = length
         self.items: npt.NDArray[Any] = memory[_COUNTERS_BYTES:].view(dtype).reshape(length, width)
-        self._counters = memory[:_COUNTERS_BYTES].data.cast("Q")
+        self._counters = ordered(memory[:_COUNTERS_BYTES].data.cast("Q"))
         """The number of items written, then for each reader the number of items that it has released."""
         self._readers = range(1, 1 + readers)
 

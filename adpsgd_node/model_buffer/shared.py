@@ -32,6 +32,7 @@ from adpsgd_node.kernels import kernels
 from adpsgd_node.kernels.by_numpy import apply_redo_log
 from adpsgd_node.model_buffer.base import BLOCK_ELEMENTS, ModelBuffer, Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
+from adpsgd_node.model_buffer.ordering import ordered
 
 APPLIED_BUFFER = 1
 """Bit of `buffers[chunk]` that is set if the trainer uses the second buffer of `applied` for the chunk."""
@@ -79,12 +80,14 @@ class SharedModelBuffer(ModelBuffer):
         """Ratio of the norms of `received` and `live` above which a chunk is rebased. With infinity, only a call of
         `rebase` does so."""
         count, chunks = self.layout.elements, len(self.layout.chunks)
-        self.version: npt.NDArray[np.uint64] = self._array(offsets["version"], np.uint64, chunks)
-        self.applied_version: npt.NDArray[np.uint64] = self._array(offsets["applied_version"], np.uint64, chunks)
+        self.version: npt.NDArray[np.uint64] = ordered(self._array(offsets["version"], np.uint64, chunks))
+        self.applied_version: npt.NDArray[np.uint64] = ordered(
+            self._array(offsets["applied_version"], np.uint64, chunks)
+        )
         """Per chunk, the `version` up to which the trainer has applied the deltas."""
-        self.buffers: npt.NDArray[np.uint8] = self._array(offsets["buffers"], np.uint8, chunks)
+        self.buffers: npt.NDArray[np.uint8] = ordered(self._array(offsets["buffers"], np.uint8, chunks))
         """Per chunk, which buffers the trainer uses, as the bits `APPLIED_BUFFER` and `RECEIVED_BUFFER`."""
-        self.received_buffer: npt.NDArray[np.uint8] = self._array(offsets["received_buffer"], np.uint8, chunks)
+        self.received_buffer: npt.NDArray[np.uint8] = ordered(self._array(offsets["received_buffer"], np.uint8, chunks))
         """Per chunk, the buffer of `received` to which the daemon writes: 0 or 1. Only the daemon sets it."""
         self.redo: Vector = self._array(offsets["redo"], np.float32, 2 * BLOCK_ELEMENTS).reshape(2, BLOCK_ELEMENTS)
         """The redo log of `DeltaApplier`: one row for the new `live` of a block, and one for its new `applied`."""
@@ -103,8 +106,8 @@ class SharedModelBuffer(ModelBuffer):
             for bits in range(APPLIED_BUFFER + RECEIVED_BUFFER + 1)
         ]
         # The same memory as memoryviews, for single values: numpy takes three times as long for them.
-        self._versions, self._applied_versions = self.version.data, self.applied_version.data
-        self._published_buffers, self._received_buffers = self.buffers.data, self.received_buffer.data
+        self._versions, self._applied_versions = ordered(self.version.data), ordered(self.applied_version.data)
+        self._published_buffers, self._received_buffers = ordered(self.buffers.data), ordered(self.received_buffer.data)
         self._rebased_chunks: set[int] = set()
         """Chunks being rebased, until the memory pages of their old `received` are released."""
         self.applied = self.applied_buffers[0]

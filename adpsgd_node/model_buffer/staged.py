@@ -36,6 +36,7 @@ import numpy.typing as npt
 
 from adpsgd_node.model_buffer.base import ModelBuffer, Vector
 from adpsgd_node.model_buffer.layout import ELEMENT_BYTES, Layout
+from adpsgd_node.model_buffer.ordering import ordered
 
 MAX_UNDER_WAY = 4
 """Most deltas of one chunk that the trainer has at a time. If each delta had to wait until the delta before it was
@@ -130,7 +131,7 @@ class StagedModelBuffer(ModelBuffer):
         """Per slot of `updates`, the number of steps that the published chunk includes."""
         self.update_samples: npt.NDArray[np.int64] = self._array(offsets["update_samples"], np.int64, slots)
         """Per slot of `updates`, the number of samples that the published chunk includes."""
-        self.held: npt.NDArray[np.int64] = self._array(offsets["held"], np.int64, slots)
+        self.held: npt.NDArray[np.int64] = ordered(self._array(offsets["held"], np.int64, slots))
         """Per slot of `deltas`, the number of the order (`RankMemory.orders`) by which the script's other ranks still
         have to read the slot. 0 means that no rank has to, so the slot may be reused."""
         self.live = self._array(offsets["live"], np.float32, layout.elements)
