@@ -125,6 +125,10 @@ class Metrics:
         for entry in entries:
             self._training.logged.labels(entry.name).set(entry.value)
 
+    def device_waited(self, seconds: float) -> None:
+        """Set the time for which the script's device has waited for this node's copies, in total."""
+        self._training.device_wait.raise_to(seconds)
+
     def observe_step(self, seconds: float) -> None:
         self._training.step_seconds.observe(seconds)
 
@@ -304,9 +308,9 @@ class _Total:
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
-        self._last = 0
+        self._last = 0.0
 
-    def raise_to(self, total: int) -> None:
+    def raise_to(self, total: float) -> None:
         """Raise the counter by what was added to the total since the last call."""
         # A smaller total means that the trainer could not resume and counts from zero again: all of it is new.
         self._counter.inc(total - self._last if total >= self._last else total)
@@ -340,6 +344,13 @@ class _Training:
         self.logged = Gauge("adpsgd_logged", "Last value logged under each name.", ["name"], registry=registry)
         self.step_seconds = Histogram(
             "adpsgd_step_seconds", "Time between two local steps.", buckets=SECONDS_BUCKETS, registry=registry
+        )
+        self.device_wait = _Total(
+            Counter(
+                "adpsgd_device_wait_seconds_total",
+                "Time for which the script's GPU has waited for copies of the model and of deltas.",
+                registry=registry,
+            )
         )
         self.run_steps = Gauge("adpsgd_run_steps", "Steps of all nodes, as known here.", registry=registry)
         self.run_samples = Gauge("adpsgd_run_samples", "Samples of all nodes, as known here.", registry=registry)

@@ -45,6 +45,7 @@ class Exposition:
         steps, samples = node.training.progress()
         loss, accuracy = (header.shown_loss, header.accuracy) if header else (math.nan, math.nan)
         self._metrics.trained(steps=steps, samples=samples, loss=loss, accuracy=accuracy)
+        self._metrics.device_waited(header.device_wait_s if header else 0.0)
         self._metrics.logged(header.logged.entries() if header else ())
         totals = swim.progress.totals()
         self._metrics.run_progressed(
