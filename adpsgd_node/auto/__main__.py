@@ -77,6 +77,8 @@ def main() -> None:
     except BaseException as error:
         if (wording := sys.modules.get("adpsgd_node.trainer.reporting.unchanged_script")) is not None:
             wording.reword_error(error)
+        if (deferred := sys.modules.get("adpsgd_node.trainer.dry.deferred")) is not None:
+            deferred.explain_missing_memory(error)
         _end(error)
         if lacking := lacking_behind(error):
             raise ConfigError(f"adpsgd-node cannot follow this script: {lacking}") from error

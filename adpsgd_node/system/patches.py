@@ -69,12 +69,21 @@ class Patch(enum.Enum):
         "run only the closure and the hooks in a no-op step",
     )
     DRY_CALLS = Scope.ALL, "`Module.__call__` and `torch.compile`", "repeat the outermost calls in a dry iteration"
-    MODEL_USES = Scope.ALL, "`Module.state_dict` and `Module.__getstate__`", "agree on the model before it is saved"
+    MODEL_USES = (
+        Scope.ALL,
+        "`state_dict`, `__getstate__` and `_apply` of Module",
+        "agree on the model before it is saved, or moved to the CPU for that",
+    )
     DRY_LOSSES = (
         Scope.ALL,
         "`cross_entropy`, `nll_loss`, `mse_loss`, `l1_loss`, `smooth_l1_loss` and `binary_cross_entropy_with_logits` "
         "of torch, from a large output to the next call",
         "repeat the loss in a dry iteration",
+    )
+    DRY_FUNCTIONS = (
+        Scope.ALL,
+        "`unwrap_dead_wrappers` of torch, in a dry iteration from a large output to the next call",
+        "give a custom autograd function true tensors",
     )
     DRY_BACKWARD = (
         Scope.ALL,

@@ -134,7 +134,11 @@ class ModelUses:
             self._lone_step, ITERATIONS.tells_calls = step, False
             return
         may_validate = loop.place.earlier_steps > 0 and (self._pause is not None or not copies)
-        if steps.detached or self._routine.is_routine(site, step, may_validate=may_validate):
+        # One function may call a teacher in each step, and the model in a validation.
+        use = site, id(next(module.parameters(), None))
+        if steps.detached or self._routine.is_routine(use, step, may_validate=may_validate):
+            return
+        if self._replica.is_moved():  # the script keeps the weights that it had before the move
             return
         pause = self._pause
         weights = pause.modules[id(module)] if pause and id(module) in pause.modules else self._weights_of(module)

@@ -207,12 +207,51 @@ async def test_trainers_of_transformers_evaluate_one_model_and_stop_together(nod
     assert all("training is finished" in node.text() and "only among" not in node.text() for node in group)
 
 
+SAVED_ELSEWHERE = """
+for epoch in range(3):
+    train()
+    net.{away}
+    tell("seen", digest())
+    net.{back}
+"""
+WITH_TEACHER = """
+teacher = nn.Linear(8, 1).requires_grad_(False).eval()
+
+@torch.no_grad()
+def predict(module):
+    return module(inputs[:32]).sum().item()
+
+for epoch in range(3):
+    for batch in loader:
+        predict(teacher)
+        step(batch)
+    tell("seen", predict(net.eval()))
+    net.train()
+"""
+
+
+async def test_scripts_that_convert_their_model_to_save_it_save_the_same_one(nodes: Nodes) -> None:
+    """On the CPU, only another dtype gives the parameters other memory, as `model.cpu()` does on a GPU."""
+    group = await together(nodes, OPTIMIZER + SAVED_ELSEWHERE.format(away="double()", back="float()"))
+    await ended(group)
+    assert_alike(group, "seen")
+
+
+async def test_a_validation_is_found_although_its_line_calls_a_teacher_in_each_step(nodes: Nodes) -> None:
+    """All compiled modules are called from one line of torch, too."""
+    group = await together(nodes, OPTIMIZER + WITH_TEACHER)
+    await ended(group)
+    assert_alike(group, "seen")
+
+
 @pytest.mark.slow
-async def test_nodes_agree_on_a_device(nodes: Nodes) -> None:
+@pytest.mark.parametrize("saves_from_host", [False, True])
+async def test_nodes_agree_on_a_device(nodes: Nodes, saves_from_host: bool) -> None:
     device = device_for_tests()
     register = f"sys.path.append({TESTS!r})\nimport support.sim_device\nsupport.sim_device.register()\n"
     moved = f"model.to({device!r})\nconvert = lambda tensor: tensor.to({device!r})\n"
-    group = await together(nodes, register * (device == "sim") + moved + OPTIMIZER + EPOCHS)
+    loop = SAVED_ELSEWHERE.format(away="cpu()", back=f"to({device!r})") if saves_from_host else EPOCHS
+    group = await together(nodes, register * (device == "sim") + moved + OPTIMIZER + loop)
     await ended(group)
     assert_alike(group, "seen")
 

@@ -24,7 +24,7 @@ FORWARDS: list[None] = []
 """Has an entry for each forward pass that a `Counting` layer has computed."""
 
 _PATCHED = [
-    (nn.Module, "__call__"),
+    *((nn.Module, name) for name in ("__call__", "_apply")),
     (torch, "compile"),
     (torch.Tensor, "retain_grad"),
     *((torch.autograd, name) for name in ("backward", "grad")),

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 import adpsgd_node
 from adpsgd_node.auto.losses import backward_loss
 from adpsgd_node.trainer.node import note_loss
-from support import sim_device
+from support import dry_script, sim_device
 from support.cost_meter import waits_for_device
 from support.framework_run import RunDaemon
 
@@ -163,9 +163,32 @@ def lightning(device: str, waits: Waits, daemon: RunDaemon) -> float:
     return module.before
 
 
+def dry(device: str, waits: Waits) -> None:
+    """Make real and dry iterations in turn, with batches and outputs that are too large to copy."""
+
+    def iteration(script: dry_script.DryScript, inputs: torch.Tensor, labels: torch.Tensor) -> None:
+        waits.step = script.number if script.number >= STEPS else 0
+        outputs = script.model(inputs.to(device, non_blocking=True))
+        script.update(nn.functional.cross_entropy(outputs, labels.to(device, non_blocking=True)))
+
+    outcome = dry_script.run(
+        iteration,
+        lambda: dry_script.network(width=4).to(device),
+        pattern="RRR" + "Rd" * STEPS,
+        batches=lambda number: dry_script.batch_of(number, 70_000),
+        optimizer=lambda parameters: torch.optim.SGD(parameters, 0.1),
+    )
+    assert not any(outcome.dry_forwards[STEPS // 2 :])
+
+
+def main_without_node(device: str) -> None:
+    make_events_late(device, waits := Waits())
+    with waits:
+        dry(device, waits)
+    print(json.dumps({"waits": waits.found}))
+
+
 def main(device: str, loop: Callable[[str, Waits, RunDaemon], float]) -> None:
-    if device == "sim":
-        sim_device.register()
     waits, daemon = (
         Waits(),
         RunDaemon(target_samples=STEPS * BATCH, header_fields={"rate_factor": 1.5}),
@@ -195,4 +218,9 @@ def main(device: str, loop: Callable[[str, Waits, RunDaemon], float]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], {"plain": plain, "lightning": lightning}[sys.argv[2]])
+    if sys.argv[1] == "sim":
+        sim_device.register()
+    if sys.argv[2] == "dry":
+        main_without_node(sys.argv[1])
+    else:
+        main(sys.argv[1], {"plain": plain, "lightning": lightning}[sys.argv[2]])

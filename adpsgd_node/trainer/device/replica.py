@@ -52,6 +52,8 @@ class Replica(ABC):
             if entry.is_variance:
                 self._variances.setdefault(entry.tensor.device, []).append(entry.tensor)
         self._tensors = [entry.tensor for entry in self._entries]
+        parameters = [entry for entry in self._entries if entry.spec.segment is Segment.PARAMETERS]
+        self._parameter_forms = [(entry, (entry.tensor.device, entry.tensor.dtype)) for entry in parameters]
         self._inspected = self._last = len(self._entries) - 1
         self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
         """Passes each delta on to the optimizers' copies of a tensor; see `SlowWeights.add`."""
@@ -176,6 +178,10 @@ class Replica(ABC):
         for ordinal in range(self._last + 1) if everything else (self._inspected,):
             if not self._is_in_place(ordinal):
                 raise moved_error(self._entries[ordinal])
+
+    def is_moved(self) -> bool:
+        """Return whether the script has its model on another device or in another dtype, as to save it from there."""
+        return any((entry.tensor.device, entry.tensor.dtype) != form for entry, form in self._parameter_forms)
 
     @abstractmethod
     def _is_in_place(self, ordinal: int) -> bool:

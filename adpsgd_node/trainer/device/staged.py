@@ -176,7 +176,8 @@ class StagedReplica(CopyingReplica):
         if self._engine.capturing():
             raise ModelError(
                 "optimizer.step() cannot be captured in a CUDA graph, as a replay would not average the model with "
-                "other nodes: capture only forward and backward, and call optimizer.step() after each replay"
+                "other nodes: call optimizer.step() outside the graph. Under --auto, backward() must be outside it, "
+                'too: use torch.compile(mode="reduce-overhead") or torch.cuda.make_graphed_callables'
             )
         if self._idle and self._model_buffer.header.work_counter == self._seen_work_counter:
             return

@@ -12,10 +12,12 @@ is computed: a script may gain less time, but never gets a false value.
 | the batch                   | `batch_copies`                           |
 | the random numbers          | `generators`                             |
 | the calls of the model      | `calls`, with `effects` and `kept`       |
+| the check of their inputs   | `comparisons`                            |
 | their large outputs         | `deferred`                               |
 | what cannot be repeated     | `computing`, with `collectives`          |
 | the gradients               | `gradients`, with `graphs`               |
 | the weights, in catching up | `held_weights`                           |
 
-`trainer/pacer.py` decides which steps are dry, and `cost` measures their time.
+`trainer/pacer.py` decides which steps are dry, and `cost` measures their time. `cuda_graphs` has what is special about
+those.
 """

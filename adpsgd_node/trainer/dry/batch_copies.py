@@ -25,6 +25,9 @@ class BatchCopies:
         self._spare: Any = None
         """An early batch with copies of all its tensors, in case the script changes a later one after all."""
         self._watched: list[tuple[Tensor, Kept]] = []
+        self._pinned: set[Kept] = set()
+        """The page-locked tensors of the batch. The copy of any other one to a GPU would make the script wait."""
+        self._may_pin = torch.cuda.is_initialized()
         self._checks_left = CHECKED_BATCHES
         self._is_changed = False
 
@@ -33,10 +36,12 @@ class BatchCopies:
         self._check()
         is_watched = self._checks_left > 0
         self._checks_left -= is_watched
-        self._tensors = []
+        self._tensors, self._pinned = [], set()
 
         def keep(tensor: Tensor) -> Kept:
             kept = Kept(tensor, copies=is_watched or self._is_changed)
+            if self._may_pin and tensor.is_cpu and tensor.layout is torch.strided and tensor.is_pinned():
+                self._pinned.add(kept)
             if kept.is_large:
                 self._tensors.append(kept)
                 if is_watched:
@@ -58,6 +63,8 @@ class BatchCopies:
         tensor = kept.get()
         assert tensor is not None, "a changed batch has been replaced"
         is_shared = kept.is_large and not (self._is_changed or self._batch is self._spare)
+        if kept in self._pinned and not (is_shared and tensor.is_pinned()):
+            return torch.empty_like(tensor, pin_memory=True).copy_(tensor).requires_grad_(kept.requires_grad)
         return (tensor.detach() if is_shared else tensor.clone()).requires_grad_(kept.requires_grad)
 
     def _check(self) -> None:

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from adpsgd_node.trainer.dry import collectives
+from adpsgd_node.trainer.dry import collectives, cuda_graphs
+from adpsgd_node.trainer.dry.comparisons import Comparisons, Pair
 from adpsgd_node.trainer.dry.computing import Call, keeping_buffers, present_mode
 from adpsgd_node.trainer.dry.deferred import Deferred, Origins
 from adpsgd_node.trainer.dry.effects import Effects
@@ -90,9 +91,10 @@ class _Record:
     outputs: list[Kept]
     draws: CallDraws
     may_have_loss: bool
+    has_samples: bool
 
     def has_lost_output(self) -> bool:
-        return any(kept.is_shared and kept.get() is None for kept in self.outputs)
+        return any(kept.get() is None for kept in self.outputs)
 
 
 class Calls:
@@ -127,6 +129,7 @@ class Calls:
         self._has_ranks = collectives.has_ranks()
         self._effects: weakref.WeakKeyDictionary[nn.Module, Effects] = weakref.WeakKeyDictionary()
         self._origins = Origins()
+        self._comparisons = Comparisons(device)
         self._records: dict[Key, _Record] = {}
         self._counts: dict[Site, int] = {}
         """How often the present iteration has made each call."""
@@ -151,6 +154,9 @@ class Calls:
     def forget(self) -> None:
         """Free what is remembered, as a real iteration begins to compute."""
         self._records, self.budget, self.remembers = {}, Budget(), False
+
+    def backward_was_left_out(self) -> None:
+        cuda_graphs.note_backward(self._device)
 
     def judge_scalars(self, losses: Any) -> None:
         """Find out which of the `scalars` are losses. A prediction for a batch of one sample is a scalar, too."""
@@ -196,6 +202,8 @@ class Calls:
         """Compare a call with the remembered one, and append its tensors to `inputs`."""
         is_alike = outline((call.given, call.named), inputs) == record.arguments
         if is_alike and all(map(Kept.is_like, record.inputs, inputs)):
+            if record.has_samples:
+                self._drop_overwritten(key, record)
             if self._are_same(key, record.inputs, inputs):
                 return _Match.ALL
             if record.may_have_loss and self._has_own_loss.get(key[0]):
@@ -204,14 +212,24 @@ class Calls:
             self._copied.add(key[0])
         return _Match.NOTHING
 
+    def _drop_overwritten(self, key: Key, record: _Record) -> None:
+        """Give up the outputs that a kernel has written to, as a fused loss stores its gradient in the logits."""
+        for place, kept in enumerate(record.outputs):
+            if not self._comparisons.are_equal((key, place), kept.sampled()):
+                kept.drop()
+                self._copied.add(key[0])
+
     def _are_same(self, key: Key, remembered: list[Kept], inputs: list[Tensor]) -> bool:
+        pairs: list[Pair] = []
         for place, (kept, tensor) in enumerate(zip(remembered, inputs, strict=True)):
-            if type(tensor) is not Deferred:
-                if not kept.equals(tensor):
-                    return False
-            elif not (self._origins.is_steady((key, place), tensor) or kept.equals(tensor.value())):
+            if type(tensor) is Deferred:
+                if self._origins.is_steady((key, place), tensor):
+                    continue
+                tensor = tensor.value()
+            if (of_tensor := kept.pairs_with(tensor)) is None:
                 return False
-        return True
+            pairs += of_tensor
+        return self._comparisons.are_equal(key, pairs)
 
     def _match_of_all_ranks(self, match: _Match, record: _Record | None) -> _Match:
         # A script may use other outputs than the loss on one rank only, which could not compute them alone.
@@ -267,6 +285,7 @@ class Calls:
         arguments = outline((call.given, call.named), tensors)
         inputs = [keep(tensor, is_activation=tensor.requires_grad) for tensor in tensors]
         events, sizes = self.events, _sizes_of_containers(call)
+        states = self._generators.before_call() if self._generators.of_devices else ()
         result = self._run(site, call)
         if effects is not None and attributes:
             effects.after_call(attributes)
@@ -285,7 +304,8 @@ class Calls:
             return kept
 
         output = mapped(result, keep_output)
-        self.has_large_output |= any(kept.is_large for kept in outputs)
+        is_large = any(kept.is_large for kept in outputs)
+        self.has_large_output |= is_large
         is_model = call.is_of_module and effects is not None and effects.has_parameters
         # A call without parameters or gradients is made for its effect, such as the update of a moving average.
         if not (outputs and (is_model or module is None or any(kept.requires_grad for kept in outputs))):
@@ -299,8 +319,9 @@ class Calls:
             inputs=inputs,
             output=output,
             outputs=outputs,
-            draws=self._generators.after_call(),
+            draws=self._generators.after_call(states),
             may_have_loss=may_have_loss,
+            has_samples=is_large,
         )
         return result
 
@@ -342,7 +363,8 @@ class Calls:
             if answers and not kept.is_large and (tensor := kept.get()) is not None:
                 return copy_of(place, tensor)
             origin = None if match is _Match.LOSS else (key, place)
-            deferred: Tensor = Deferred(kept, functools.partial(produce, place), origin=origin)
+            memory = kept.get() if match is _Match.ALL else None
+            deferred: Tensor = Deferred(kept, functools.partial(produce, place), origin=origin, memory=memory)
             return deferred
 
         return mapped(record.output, stand_in, Kept)

@@ -2,6 +2,10 @@
 
 A language model's logits are too large to keep or to copy, and a script usually only reshapes them for its loss. So a
 dry iteration returns a `Deferred`, which has a shape and a type, and becomes the true tensor at its first other use.
+
+Native code takes a tensor's address without asking Python. So a `Deferred` lies in the memory of its values wherever
+these are at hand. Otherwise, asking for its address raises an error. `patches` gives an `autograd.Function`, which is
+the usual way into native code, true tensors in any case.
 """
 
 from __future__ import annotations
@@ -31,6 +35,10 @@ _INDICES = (int, slice, type(None), type(...))
 
 CHECKED_ORIGINS = 3
 """The calls in which a deferred argument is compared by its values, before its origin is believed."""
+WITHOUT_MEMORY = (
+    "the script hands a large output of its model directly to native code, but adpsgd-node has not computed that "
+    "output, as another node trains this iteration. Pass `output.clone()`, or start the run with --compute-calls"
+)
 
 
 class Deferred(Tensor):
@@ -39,19 +47,36 @@ class Deferred(Tensor):
     origin: Hashable
     """The remembered output whose values it has, and how it selects and arranges them; None if it may have others."""
     _produce: Callable[[], Tensor]
+    _memory: Tensor | None
 
     @staticmethod
-    def __new__(cls: Any, like: Any, produce: Callable[[], Tensor], *, origin: Hashable = None, **changed: Any) -> Any:
-        """like: has the shape, dtype, device and `requires_grad` of the tensor. changed: replaces some of these."""
+    def __new__(
+        cls: Any,
+        like: Any,
+        produce: Callable[[], Tensor],
+        *,
+        origin: Hashable = None,
+        memory: Tensor | None = None,
+        **changed: Any,
+    ) -> Any:
+        """like: has the shape, dtype, device and `requires_grad` of the tensor. changed: replaces some of these.
+
+        memory: a tensor with the same values, if one is at hand.
+        """
         fields = {"dtype": like.dtype, "device": like.device, "requires_grad": like.requires_grad} | changed
-        deferred = Tensor._make_wrapper_subclass(cls, fields.pop("shape", like.shape), **fields)
+        if memory is None:
+            deferred = Tensor._make_wrapper_subclass(cls, fields.pop("shape", like.shape), **fields)
+            _forbid_address(deferred)
+        else:
+            deferred = Tensor._make_subclass(cls, memory, fields["requires_grad"])
+        deferred._memory = memory
         deferred.origin = origin
         deferred._produce = functools.cache(functools.partial(_produced, produce, fields["requires_grad"]))
         return deferred
 
     def value(self) -> Tensor:
         """Return the true tensor. The script may change that in place, so it no longer counts as repeated."""
-        self.origin = None
+        self.origin = self._memory = None
         return self._produce()
 
     @classmethod
@@ -63,7 +88,13 @@ class Deferred(Tensor):
         if args and type(args[0]) is cls and (changed := _change_by(function, args, kwargs)) is not None:
             source = args[0]
             origin = source.origin and (source.origin, function, _selection(function, args[1:], kwargs))
-            return cls(source, lambda: function(source.value(), *args[1:], **kwargs), origin=origin, **changed)
+            # Only for a contiguous tensor of the same dtype is each of these calls sure to copy nothing.
+            memory = source._memory
+            is_view = memory is not None and memory.is_contiguous() and changed.get("dtype") in (None, memory.dtype)
+            memory = function(memory, *args[1:], **kwargs) if is_view else None
+            return cls(
+                source, lambda: function(source.value(), *args[1:], **kwargs), origin=origin, memory=memory, **changed
+            )
         return function(*resolved(args), **resolved(kwargs))
 
     @classmethod
@@ -93,6 +124,22 @@ class Origins:
             return False
         self._counts[argument] = self._counts.get(argument, 0) + 1
         return self._counts[argument] > CHECKED_ORIGINS
+
+
+def _forbid_address(deferred: Tensor) -> None:
+    """Make native code raise an error where it would get the address 0."""
+    with torch._C.DisableTorchFunctionSubclass():
+        storage = deferred.untyped_storage()
+    if hasattr(torch._C, "_set_storage_data_ptr_access_error_msg"):
+        torch._C._set_storage_data_ptr_access_error_msg(storage._cdata, WITHOUT_MEMORY)
+    else:  # only builds for CUDA take a message
+        torch._C._set_throw_on_mutable_data_ptr(deferred)
+
+
+def explain_missing_memory(error: BaseException) -> None:
+    """Add the likely cause to the error that torch's other builds raise for a tensor without memory."""
+    if isinstance(error, RuntimeError) and str(error).startswith("Cannot access data pointer"):
+        error.add_note(f"This may be the cause: {WITHOUT_MEMORY}")
 
 
 def _produced(produce: Callable[[], Tensor], requires_grad: bool) -> Tensor:

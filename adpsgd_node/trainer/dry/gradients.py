@@ -1,7 +1,8 @@
 """Give a script the gradients that it looks for after a backward pass which has not run.
 
-The parameters get the gradients of the last real step, as *stand-ins*, which are removed before a real one. Any other
-leaf of the graph, such as the input of an adversarial attack, gets its true gradient if the script reads it.
+The parameters get the gradients of the last real step, as *stand-ins*, which are removed before a real one. A
+gradient tensor that the script keeps from step to step stays in its place, and only gets their values. Any other leaf
+of the graph, such as the input of an adversarial attack, gets its true gradient if the script reads it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from adpsgd_node.trainer.dry import cuda_graphs
 from adpsgd_node.trainer.dry.calls import Repeated
 from adpsgd_node.trainer.dry.deferred import Deferred, resolved
 from adpsgd_node.trainer.dry.graphs import Node, listed
@@ -28,24 +30,31 @@ class StandIns:
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.kept: dict[int, list[tuple[Tensor, Tensor]]] = {}
         """The parameters and gradients of each optimizer's last real step, by the optimizer's `id`."""
-        self.given: dict[int, Tensor] = {}
-        """The parameters that have got a stand-in since the last real step, by their `id`."""
+        self.given: dict[int, tuple[Tensor, Tensor | None]] = {}
+        """The parameters that have got a stand-in since the last real step, by their `id`. Each has the script's own
+        gradient tensor, if the stand-in was written into one."""
         self._optimizers = optimizers
         self._versions: list[tuple[Tensor, int]] = []
         """One kept gradient of each optimizer, with the count of its changes in place."""
         self._are_copied = False
-        """Whether the script changes its gradients in place, as by `zero_grad(set_to_none=False)`."""
+        """Whether the gradients get overwritten, as by `zero_grad(set_to_none=False)` or by a CUDA graph."""
+        self._are_on_host = False
 
     def keep(self, optimizer: Optimizer) -> None:
-        """Keep the gradients of a step that has just ended. For most scripts, that copies nothing."""
-        pairs = self.kept[id(optimizer)] = [
-            (parameter, gradient.clone() if self._are_copied else gradient)
+        """Keep the gradients of a real step. For most scripts, that copies nothing."""
+        pairs = [
+            (parameter, gradient)
             for group in optimizer.param_groups
             for parameter in group["params"]
             if (gradient := parameter.grad) is not None
         ]
         if pairs and not self._are_copied:
-            self._versions = [*self._versions[-len(self._optimizers) :], (pairs[0][1], pairs[0][1]._version)]
+            first = pairs[0][1]
+            self._are_copied = cuda_graphs.has_cuda_graphs(first.device)
+            self._versions = [*self._versions[-len(self._optimizers) :], (first, first._version)]
+        if self._are_copied:
+            pairs, self._versions = [(parameter, gradient.clone()) for parameter, gradient in pairs], []
+        self.kept[id(optimizer)] = pairs
 
     def give(self) -> None:
         """Give the parameters their stand-ins."""
@@ -54,21 +63,46 @@ class StandIns:
             if not (pairs := self.kept.get(id(optimizer))):
                 trained = (one for group in optimizer.param_groups for one in group["params"] if one.requires_grad)
                 pairs = self.kept[id(optimizer)] = [(one, torch.zeros_like(one)) for one in trained]
+            elif self._are_on_host:
+                pairs[:] = [(parameter, gradient.to(parameter.device)) for parameter, gradient in pairs]
             for parameter, gradient in pairs:
-                if (self._are_copied or parameter.grad is None) and parameter.requires_grad:
+                if not parameter.requires_grad:
+                    continue
+                if (present := parameter.grad) is None:
                     parameter.grad = gradient.clone() if self._are_copied else gradient
-                    self.given[id(parameter)] = parameter
+                    self.given[id(parameter)] = parameter, None
+                elif present is not gradient:
+                    self._write(parameter, present, gradient)
+        self._are_on_host = False
+
+    def _write(self, parameter: Tensor, present: Tensor, gradient: Tensor) -> None:
+        """Show a stand-in in the gradient tensor that a parameter has, which may be a part of the script's buffer."""
+        if present.layout is gradient.layout:
+            present.data.copy_(gradient)
+        self.given.setdefault(id(parameter), (parameter, present))
 
     def remove(self) -> None:
         """Take the stand-ins from the parameters, with whatever the script has made of them."""
-        for parameter in self.given.values():
-            parameter.grad = None
+        for parameter, own in self.given.values():
+            if own is not None and parameter.grad is own:
+                own.data.zero_()
+            else:
+                parameter.grad = None
         self.given = {}
+
+    def move_to_host(self) -> None:
+        """Free the device's memory of the gradients that only this object has. The next dry step gets them back."""
+        self._check_versions()
+        for pairs in self.kept.values():
+            for at, (parameter, gradient) in enumerate(pairs):
+                if parameter.grad is not gradient and type(gradient) is Tensor and not self._are_on_host:
+                    pairs[at] = parameter, gradient.detach().to("cpu", copy=True)
+        self._are_on_host, self._versions = True, []
 
     def free(self) -> None:
         self._check_versions()
         self.remove()
-        self.kept, self._versions = {}, []
+        self.kept, self._versions, self._are_on_host = {}, [], False
 
     def _check_versions(self) -> None:
         for gradient, version in self._versions:

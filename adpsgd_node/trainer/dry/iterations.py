@@ -17,6 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from adpsgd_node.recent import RecentDict
+from adpsgd_node.trainer.dry import cuda_graphs
 from adpsgd_node.trainer.dry.calls import Calls, Site
 from adpsgd_node.trainer.dry.computing import KEPT_BUFFERS, Call, restore_buffers
 from adpsgd_node.trainer.dry.generators import Generators
@@ -33,6 +35,11 @@ LONG_GRAPH = 256
 
 MAX_MODULES = 256
 """Most modules of which `on_new_module` is told. A script may create a new one in each iteration."""
+
+MAX_STEPS_WITHOUT_BACKWARD = 10
+"""A plain loop is refused after so many steps in a row whose gradients have come from no backward pass."""
+STEPS_BETWEEN_VALIDATIONS = 16
+"""An evaluation that comes more often is a part of the training. Making room for it each time would take too long."""
 
 _BACKWARD_OPTIONS = ("grad_tensors", "retain_graph", "create_graph", "grad_variables", "inputs")
 
@@ -116,6 +123,11 @@ class Iterations:
         self._plain_backwards: set[tuple[Site, ...]] = set()
         self._norms: dict[tuple[Site, int], Tensor | None] = {}
         self._clippings = 0
+        self._steps = self._steps_without_backward = 0
+        self._evaluated_at: RecentDict[Site, int] = RecentDict(MAX_MODULES)
+        """The steps before the latest evaluation at each place of the script."""
+        self._events_at_keep = 0
+        self._is_on_cuda = False
         os.register_at_fork(after_in_child=self._forked)
 
     def start(self, model: nn.Module, optimizers: Sequence[Optimizer], *, repeats_calls: bool = True) -> None:
@@ -124,6 +136,7 @@ class Iterations:
         self._model, self._optimizers, self._repeats_calls = model, optimizers, repeats_calls
         self._thread, self._steps_at_other_step = threading.get_ident(), -1
         devices = list(dict.fromkeys(parameter.device for parameter in model.parameters() if not parameter.is_meta))
+        self._is_on_cuda, self._steps_without_backward = any(device.type == "cuda" for device in devices), 0
         self._generators = Generators(devices)
         self._stand_ins = StandIns(optimizers)
         self._trained = set()
@@ -228,6 +241,9 @@ class Iterations:
         """Compute or repeat an outermost call."""
         if threading.get_ident() != self._thread or torch._C._are_functorch_transforms_active():
             return call.function(*call.given, **call.named)
+        if self._is_on_cuda and cuda_graphs.is_capturing():  # the graph must get all of the call's kernels
+            with self.passing():
+                return call.run()
         has_gradients = torch.is_grad_enabled()
         site = (*site, has_gradients)
         is_evaluation = call.module is not None and not (has_gradients and call.module.training)
@@ -248,6 +264,8 @@ class Iterations:
             self._tell_use(site[1:], call.module, copies=False)
             if not self.is_on:
                 return call.function(*call.given, **call.named)
+        if is_evaluation and self._has_stepped and not has_gradients and self._stand_ins.kept:
+            self._make_room_for_validation(site)
         if self._is_open and site[0] not in self._called and call.module is not None:
             self._note_module(site[0], call.module)
         calls, self.is_passing = self.calls, True
@@ -265,6 +283,13 @@ class Iterations:
             self.is_passing = not self.is_on
             if calls.has_large_output and self.is_on and (self.is_dry or self._remembers):
                 self._watch_losses(is_on=True)
+
+    def _make_room_for_validation(self, site: Site) -> None:
+        """Free the device's memory that the script has freed itself, as its validation may need all of that."""
+        earlier, self._evaluated_at[site] = self._evaluated_at.get(site), self._steps
+        if earlier is None or self._steps - earlier >= STEPS_BETWEEN_VALIDATIONS:
+            self._stand_ins.move_to_host()
+            self.calls.budget.release()
 
     def weights_are_taken(self, site: Site, module: nn.Module) -> None:
         """Note that the script asks for a module's `state_dict`, or copies or pickles the module."""
@@ -290,6 +315,7 @@ class Iterations:
 
     def grad(self, site: Site, grad: Grad, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Compute or repeat a call of `autograd.grad`."""
+        self._steps_without_backward = -1
         if self.is_dry and len(given) <= 3:
             grad = functools.partial(true_gradients, grad, list(self.calls.repeated))
         return self.call(site, Call(grad, given, named, None, "torch.autograd.grad"))
@@ -317,6 +343,9 @@ class Iterations:
         if self._is_in_backward or threading.get_ident() != self._thread:
             backward(tensors, *given, **named)
             return
+        if self._is_on_cuda and cuda_graphs.is_capturing():
+            raise cuda_graphs.hidden_backward_error("captures its backward pass in a CUDA graph")
+        self._steps_without_backward = -1
         if self.listener is not None:
             self.listener.before_backward()
         if self._has_stepped:
@@ -361,6 +390,8 @@ class Iterations:
         # An unusual call may be that of another model, such as a probe, which must get its gradients.
         may_be_other = calls.has_unusual_call or calls.has_other_model
         has_activations, calls.has_activations = calls.has_activations, False
+        if has_activations:
+            calls.backward_was_left_out()
         if sites in self._plain_backwards and not (may_be_other or has_activations or self._retained):
             return
         if may_be_other:
@@ -397,23 +428,35 @@ class Iterations:
             return self.is_dry
         return not self._has_real_backward and (self._has_dry_backward or self.is_dry)
 
-    def before_optimizer(self, *, is_dry: bool) -> None:
-        """Note that one of the run's optimizers begins its step."""
+    def before_optimizer(self, optimizer: Optimizer, *, is_dry: bool) -> None:
+        """Note that one of the run's optimizers begins its step. Raises `ConfigError` if backward passes are hidden."""
         self.calls.events += 1
         self.optimizer_steps += 1
+        if self._steps_without_backward >= MAX_STEPS_WITHOUT_BACKWARD and self.listener is not None:
+            self._refuse_gradients_of(optimizer)
         if KEPT_BUFFERS:  # the step is inside a compiled function, and may end with the node's final model
             restore_buffers()
         if not is_dry and self._stand_ins.given:
             self._stand_ins.remove()
+        if self._remembers and not is_dry:  # some optimizers overwrite the gradients, as Nesterov's SGD does
+            self._stand_ins.keep(optimizer)
+            self._events_at_keep = self.calls.events
+
+    def _refuse_gradients_of(self, optimizer: Optimizer) -> None:
+        if any(parameter.grad is not None for group in optimizer.param_groups for parameter in group["params"]):
+            fact = f"has made {self._steps_without_backward} optimizer steps in a row without a call of backward()"
+            raise cuda_graphs.hidden_backward_error(fact)
 
     def after_optimizer(self, optimizer: Optimizer, *, is_dry: bool) -> None:
-        if self._remembers and not is_dry:
+        if self._remembers and not is_dry and self.calls.events != self._events_at_keep:  # a closure has run
             self._stand_ins.keep(optimizer)
 
     def step_ended(self) -> None:
         """Note the end of a round of optimizer steps."""
         self._has_stepped = self.awaits_call = self.tells_calls = True
         self._sites = []
+        self._steps += 1
+        self._steps_without_backward += 1
         self.calls.step_ended()
 
     def scale_was_updated(self) -> None:

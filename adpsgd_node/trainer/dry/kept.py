@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import math
 import resource
-import sys
 import weakref
 
 import torch
 from torch import Tensor
+
+from adpsgd_node.trainer.dry import cuda_graphs
+from adpsgd_node.trainer.dry.comparisons import Pair
 
 TINY_BYTES = 1 << 12
 """A tensor up to this size, such as a loss, is copied whatever the budget."""
@@ -62,10 +64,18 @@ class Kept:
             self._tensor = tensor.detach()
         self._weak = None
 
-    def take_sample(self) -> None:
-        """Copy some elements. A script may refill its batch through numpy or `data`, which leaves no other trace."""
-        assert self._tensor is not None, "it is not weak"
-        self._sample = _some_elements(self._tensor).clone()
+    def drop(self) -> None:
+        """Let go of the tensor, which is then lost."""
+        self._tensor = None
+
+    def take_sample(self, tensor: Tensor) -> None:
+        """Copy some elements of the tensor. A write through numpy, `data` or a custom kernel leaves no other trace."""
+        self._sample = _some_elements(tensor.detach()).clone()
+
+    def sampled(self) -> list[Pair]:
+        """Return a pair that is equal unless the kept tensor was overwritten; nothing if that cannot be seen."""
+        own = None if self._sample is None else self.get()
+        return [] if own is None or self._sample is None else [(self._sample, _some_elements(own))]
 
     @property
     def is_tiny(self) -> bool:
@@ -94,17 +104,22 @@ class Kept:
             return False
         return self.shape == tensor.shape and self.device == tensor.device
 
-    def equals(self, tensor: Tensor) -> bool:
-        """Return whether a tensor that `is_like` this one has the same values. On a GPU, that waits for the device."""
+    def pairs_with(self, tensor: Tensor) -> list[Pair] | None:
+        """Return the pairs that are equal if a tensor that `is_like` this one has its values; None if it cannot."""
         if (own := self.get()) is None or own.layout is not tensor.layout:
-            return False
+            return None
         if own.layout is not torch.strided:
             own, tensor = own.to_sparse().coalesce(), tensor.to_sparse().coalesce()
-            return torch.equal(own.indices(), tensor.indices()) and torch.equal(own.values(), tensor.values())
-        if self._sample is not None and not torch.equal(self._sample, _some_elements(tensor)):
-            return False
+            pairs = [(own.indices(), tensor.indices()), (own.values(), tensor.values())]
+            return pairs if own._nnz() == tensor._nnz() else None
+        pairs = [] if self._sample is None else [(self._sample, _some_elements(tensor))]
         is_same_memory = self._version is not None and type(tensor) is Tensor and _place_of(own) == _place_of(tensor)
-        return is_same_memory or torch.equal(own, tensor)
+        return pairs if is_same_memory else [*pairs, (own, tensor)]
+
+    def equals(self, tensor: Tensor) -> bool:
+        """Return whether a tensor that `is_like` this one has the same values. On a GPU, that waits for the device."""
+        pairs = self.pairs_with(tensor)
+        return pairs is not None and all(torch.equal(*pair) for pair in pairs)
 
 
 class Budget:
@@ -112,6 +127,8 @@ class Budget:
 
     def __init__(self) -> None:
         self._weak: list[Kept] = []
+        self._held: list[Kept] = []
+        """The tensors beyond the budget, which the script itself had after the backward pass."""
         self._largest: Tensor | None = None
         """Without a backward pass, there is room for one activation beyond the budget, such as the logits."""
         self._bytes = 0
@@ -122,30 +139,40 @@ class Budget:
         size = _bytes_of(tensor)
         if size <= TINY_BYTES:
             return Kept(tensor)
-        is_overwritten = is_activation and has_cuda_graphs(tensor.device)
+        is_overwritten = cuda_graphs.has_cuda_graphs(tensor.device)
+        if is_overwritten and not is_activation:  # the batch, or the output of a frozen model
+            return Kept(tensor, copies=True)
         copies |= is_overwritten
         # The backward pass of the first layer needs the batch anyway, so a reference to that costs no memory.
         is_free = not (is_activation or copies)
-        if not (is_free and size > SMALL_BYTES) and self._fits(size, tensor.device):
-            return Kept(tensor, copies=copies)
-        if is_free:
-            kept = Kept(tensor, shares=True)
-            kept.take_sample()
-            return kept
         is_largest = not has_backward and (self._largest is None or size >= self._largest.nbytes)
-        if is_largest and copies and self._largest is None:
-            self._largest = tensor
-            return Kept(tensor, copies=True)
-        kept = Kept(tensor, is_weak=True)
-        if not is_overwritten:
+        if not (is_free and size > SMALL_BYTES) and self._fits(size, tensor.device):
+            kept = Kept(tensor, copies=copies)
+        elif is_free:
+            kept = Kept(tensor, shares=True)
+        elif is_largest and copies and self._largest is None:
+            kept = Kept(tensor, copies=True)
+            self._largest = kept.get()
+        else:
+            kept = Kept(tensor, is_weak=True)
+            if is_overwritten:
+                return kept
             self._weak.append(kept)
             self._largest = tensor if is_largest else self._largest
+        if kept.is_shared or kept.is_large:
+            kept.take_sample(tensor)
         return kept
 
     def after_backward(self) -> None:
         while self._weak:
-            self._weak.pop().hold()
+            self._held.append(self._weak.pop())
+            self._held[-1].hold()
         self._largest = None
+
+    def release(self) -> None:
+        """Let go of the tensors beyond the budget."""
+        while self._held:
+            self._held.pop().drop()
 
     def _fits(self, size: int, device: torch.device) -> bool:
         if self._bytes + size > SMALL_BYTES:
@@ -163,14 +190,6 @@ def peak_of(device: torch.device) -> int:
         return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     peak = getattr(torch.get_device_module(device), "max_memory_allocated", None)
     return int(peak(device)) if peak else 0
-
-
-def has_cuda_graphs(device: torch.device) -> bool:
-    """Return whether torch.compile replays CUDA graphs on a device. Each replay overwrites the outputs of the last."""
-    trees = sys.modules.get("torch._inductor.cudagraph_trees")
-    if trees is None or device.type != "cuda":
-        return False
-    return trees.get_manager(device.index, create_if_none_exists=False) is not None
 
 
 def _bytes_of(tensor: Tensor) -> int:

@@ -14,12 +14,14 @@ from typing import Any
 import torch
 from torch import nn
 from torch._C._dynamo import eval_frame
+from torch._functorch import utils as functorch_utils
 from torch.compiler import is_dynamo_compiling
 from torch.jit import _builtins
 
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.computing import Call
+from adpsgd_node.trainer.dry.deferred import Deferred, resolved
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 
 LOSSES = ("cross_entropy", "nll_loss", "mse_loss", "l1_loss", "smooth_l1_loss", "binary_cross_entropy_with_logits")
@@ -37,6 +39,7 @@ def install() -> None:
     _patch_modules()
     _patch_taking("state_dict")
     _patch_taking("__getstate__")
+    _patch_moving()
     _patch_compile()
     _patch_autograd()
     _patch_scaler()
@@ -82,6 +85,8 @@ def _patch_modules() -> None:
                 return self._compiled_call_impl(*given, **named)
             return self._call_impl(*given, **named)  # type: ignore[no-untyped-call]
         caller = sys._getframe(1)  # as in `_site_of`, which would be a further call in each step
+        if type(self).__call__ is not called and caller.f_back:  # all compiled modules come through one `__call__`
+            caller = caller.f_back
         site = id(self), id(caller.f_code), caller.f_lasti, self.training
         return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
 
@@ -99,6 +104,23 @@ def _patch_taking(name: str) -> None:
             ITERATIONS.weights_are_taken(_site_of(self), self)
         with ITERATIONS.passing():
             return take(self, *given, **named)
+
+
+def _patch_moving() -> None:
+    """Report that a script moves a module to another device or dtype, as it may be about to save it from there."""
+    apply = nn.Module._apply
+
+    @Patch.MODEL_USES.over(nn.Module, "_apply")
+    @_not_traced
+    def applied(self: nn.Module, convert: Callable[[Any], Any], /, *given: Any, **named: Any) -> Any:
+        if ITERATIONS.is_passing or is_dynamo_compiling():
+            return apply(self, convert, *given, **named)  # type: ignore[no-untyped-call]
+        if (first := next(self.parameters(), None)) is not None:
+            converted = convert(torch.empty(0, dtype=first.dtype, device=first.device))
+            if (converted.device, converted.dtype) != (first.device, first.dtype):
+                ITERATIONS.weights_are_taken(_site_of(self), self)
+        with ITERATIONS.passing():
+            return apply(self, convert, *given, **named)  # type: ignore[no-untyped-call]
 
 
 def _patch_compile() -> None:
@@ -210,10 +232,14 @@ def _patch_clipping_function(name: str) -> None:
 
 
 class _LossFunctions:
-    """Patches the `LOSSES` only outside the calls of an iteration, so that no compiler or model meets the patches."""
+    """Patches the `LOSSES`, and the way into a custom `autograd.Function`, such as a fused loss.
+
+    That is done only outside the calls of an iteration, so that no compiler or model meets the patches.
+    """
 
     def __init__(self) -> None:
         self._patches = {name: _loss_patch(getattr(nn.functional, name)) for name in LOSSES}
+        self._unwrap = functorch_utils.unwrap_dead_wrappers
         self._undo: list[Callable[[], None]] = []
 
     def watch(self, is_on: bool) -> None:
@@ -221,6 +247,13 @@ class _LossFunctions:
             self._undo.pop()()
         if is_on:
             self._undo = [Patch.DRY_LOSSES.put(nn.functional, name, patch) for name, patch in self._patches.items()]
+            if ITERATIONS.is_dry:
+                # `Function.apply` passes its arguments through this. A patch of `apply` would miss `f = F.apply`.
+                self._undo.append(Patch.DRY_FUNCTIONS.put(functorch_utils, "unwrap_dead_wrappers", self._with_values))
+
+    def _with_values(self, arguments: tuple[Any, ...]) -> Any:
+        has_deferred = any(type(argument) in (Deferred, list, tuple) for argument in arguments)
+        return self._unwrap(resolved(arguments) if has_deferred else arguments)
 
 
 def _loss_patch(loss: Callable[..., Any]) -> Callable[..., Any]:

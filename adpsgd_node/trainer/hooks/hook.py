@@ -317,7 +317,7 @@ class StepHooks:
                 if self._no_op:
                     no_op.begin()
                 if ITERATIONS.is_on:
-                    ITERATIONS.before_optimizer(is_dry=self._is_dry)
+                    ITERATIONS.before_optimizer(optimizer, is_dry=self._is_dry)
             except BaseException:
                 self._failed()
                 raise

@@ -186,6 +186,7 @@ class _Scaler:
         """The parameter groups to scale in this step."""
         self._scaled: dict[int, Any] = {}
         """The scaled rates by their `id`, while the groups have them."""
+        self._rate_tensors: dict[int, torch.Tensor] = {}
         # Made once, as a compiled step is compiled again if it calls other function objects.
         self._around_closure = not_compiled(self._restore), not_compiled(self._scale)
 
@@ -244,7 +245,9 @@ class _Scaler:
             if (applied != 1 or self._is_compiled) and rate is not None and not group.get("relative_step"):
                 scaled = rate * applied
                 if isinstance(rate, torch.Tensor):
-                    scaled = tensors.setdefault(id(rate), scaled)
+                    if id(rate) not in tensors:
+                        tensors[id(rate)] = self._in_same_memory(len(tensors), scaled) if self._is_compiled else scaled
+                    scaled = tensors[id(rate)]
                 elif self._is_compiled and self._accepts_tensor:
                     scaled = torch.tensor(scaled, dtype=torch.float32, device="cpu")
                     if group.get("foreach"):  # Adam refuses that for a tensor, unless it is capturable
@@ -259,6 +262,14 @@ class _Scaler:
                 decay /= _power_of_two(applied) if self._is_compiled else applied
             if decay != 1 and _decays_by_rate(self.optimizer, group):
                 options.set(group, "weight_decay", group["weight_decay"] * decay)
+
+    def _in_same_memory(self, number: int, rate: torch.Tensor) -> torch.Tensor:
+        """Return a step's n-th rate in the tensor of the steps before, as a CUDA graph reads it by its address."""
+        earlier = self._rate_tensors.get(number)
+        if earlier is None or (earlier.shape, earlier.dtype, earlier.device) != (rate.shape, rate.dtype, rate.device):
+            self._rate_tensors[number] = rate
+            return rate
+        return earlier.copy_(rate)
 
     def _is_constant(self, rate: Any) -> bool:
         """Return whether a rate is a constant of the compiled step, and cannot be replaced by a tensor."""

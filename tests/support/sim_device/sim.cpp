@@ -388,6 +388,10 @@ std::tuple<at::Tensor, at::Tensor, at::Tensor> convolution_backward(
   auto back = [&](const at::Tensor& one) { return one.defined() ? one.to(input.device()) : one; };
   return {back(of_input), back(of_weight), back(of_bias)};
 }
+// As with CUDA, `model.cpu()` keeps the parameter objects, and only gives them other data.
+bool can_take_data_of(const at::Tensor& self, const at::Tensor& from) {
+  return self.layout() == at::kStrided && from.layout() == at::kStrided;
+}
 void fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   drain_current();
   at::native::cpu_fallback(op, stack);
@@ -406,6 +410,7 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("_copy_from", &copy_from);
   m.impl("_copy_from_and_resize", &copy_from_and_resize);
   m.impl("_local_scalar_dense", &local_scalar);
+  m.impl("_has_compatible_shallow_copy_type", &can_take_data_of);
   m.impl("record_stream", &record_stream);
   m.impl("native_batch_norm", &batch_norm);
   m.impl("convolution_overrideable", &convolution);

@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from adpsgd_node.trainer.dry import kept
+from adpsgd_node.trainer.dry import cuda_graphs, kept
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from support.dry_script import FORWARDS, PATTERN, batch_of, dry_patches, network, run, run_beside_plain
 
@@ -371,7 +371,7 @@ def test_a_large_output_may_be_changed_in_place_and_read_without_gradients_first
 
 @pytest.mark.usefixtures("peak")
 def test_an_output_that_a_cuda_graph_overwrites_is_not_kept_by_reference(monkeypatch) -> None:
-    monkeypatch.setattr(kept, "has_cuda_graphs", lambda _: True)
+    monkeypatch.setattr(cuda_graphs, "has_cuda_graphs", lambda _: True)
     held = []
 
     def iteration(script, inputs, _):
