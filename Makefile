@@ -265,21 +265,25 @@ $(TORCHFT_VENV)/bin/torchft_lighthouse:
 	$(TORCHFT_VENV)/bin/python -m pip install --quiet --disable-pip-version-check \
 	  $$(grep -E '^(torch|numpy)==' constraints.txt) torchft==0.2.0 'opentelemetry-sdk==1.39.*'
 
-# Prove the GPU path on any machine with a CUDA device and PyTorch, in about 20 minutes; SMALL=1: on the CPU, in a few.
-# PARTS: of pages, exact, habits, ranks, speed and stacks. The last line is the result as one JSON object. What Python
-# lacks there comes from build/wheels, if `make gpu-wheels` has filled it on a machine with a network. Only `stacks`, the
-# scripts of `make rehearsal`, needs more: pip install accelerate bitsandbytes peft torchao transformers
+# Prove and measure the GPU path on any machine with a CUDA device and PyTorch; SMALL=1: on the CPU, with tiny models.
+# PARTS: of pages, exact, joined, ranks, patterns, habits, speed, loss, events and stacks, each of which ends within eight
+# minutes on an H200; ONLY: of their scripts. DO=--help says more. The last line is the result as one JSON object.
+# What Python lacks comes from build/wheels, if `make gpu-wheels` has filled that on a machine with a network. The scripts
+# also need what large CUDA images have: pip install accelerate lightning peft torchvision transformers
 GPU_PYTHON ?= $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 gpu:
-	@PYTHONPATH=benchmarks $(GPU_PYTHON) -m gpu $(if $(SMALL),--small --device=cpu) $(if $(PARTS),--parts=$(PARTS))
+	@PYTHONPATH=benchmarks $(GPU_PYTHON) -m gpu $(if $(SMALL),--small --device=cpu) $(if $(PARTS),--parts=$(PARTS)) \
+	  $(if $(ONLY),--only=$(ONLY)) $(DO)
 
-# Download what `make gpu` needs on a machine without a network.
+# Download what `make gpu` needs on a machine without a network. GPU_PYTHON_VERSION: that machine's Python.
+GPU_PYTHON_VERSION ?= 3.12
 gpu-wheels: $(STAMP)
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check -c constraints.txt --only-binary=:all: --no-deps \
+	  --python-version $(GPU_PYTHON_VERSION) \
 	  -d build/wheels aiohttp aiohappyeyeballs aiosignal attrs frozenlist multidict propcache yarl idna dnspython grpcio \
 	  typing-extensions ml-dtypes numpy prometheus-client protobuf rich markdown-it-py mdurl pygments safetensors typer \
 	  click shellingham annotated-doc annotated-types pydantic pydantic-core typing-inspection cryptography cffi pycparser \
-	  nvidia-ml-py psutil
+	  nvidia-ml-py psutil setuptools bitsandbytes torchao
 
 # Write the generated parts of the documents, settings and Python interface, and check the links of all documents.
 docs: $(STAMP)

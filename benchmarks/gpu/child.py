@@ -6,7 +6,6 @@ import argparse
 import functools
 import json
 import os
-import re
 import time
 import urllib.request
 from pathlib import Path
@@ -14,21 +13,17 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn import functional
 
 import adpsgd_node
 from adpsgd_node.errors import AdpsgdError
 from adpsgd_node.trainer.device.copy_engine import StreamCopyEngine
 from gpu.habits import capture, scaled
 from gpu.known import STEPS, gradient, largest_error, part_sizes, start_values
-from gpu.model import SIZES, Gpt, batch
 from gpu.pages import pages
 from gpu.processes import node_settings
 from gpu.ranks import ranks
 
 MEET_LIMIT_S = 100.0
-WARM_STEPS = 20
-DEVICE_MEMORY = "device memory, part of the parameters"
 
 
 def join(options: argparse.Namespace, model: nn.Module, optimizer: torch.optim.Optimizer, **more: Any) -> Any:
@@ -94,77 +89,21 @@ def fail_to_join(options: argparse.Namespace, model: nn.Module) -> None:
         raise SystemExit("a join that cannot work was not refused")
 
 
-def speed(options: argparse.Namespace) -> dict[str, object]:
-    """Measure the speed of training in bf16 autocast, with or without a node."""
-    cuda = options.device == "cuda"
-    size = SIZES[options.size]
-    torch.manual_seed(0)
-    model = Gpt(size).to(options.device, getattr(torch, options.dtype))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=cuda)
-    own_bytes = sum(parameter.nbytes for parameter in model.parameters())
-    if cuda:
-        before = torch.cuda.memory_allocated()
-    node = join(options, model, optimizer) if options.joined else None
-    found: dict[str, object] = {"parameters M": round(sum(p.numel() for p in model.parameters()) / 1e6, 1)}
-    if cuda:
-        found[DEVICE_MEMORY] = (torch.cuda.memory_allocated() - before) / own_bytes
-    generator = torch.Generator(options.device).manual_seed(ord(options.node))
-
-    def step() -> torch.Tensor:
-        tokens = batch(size, generator)
-        with torch.autocast(options.device, dtype=torch.bfloat16):
-            logits = model(tokens[:, :-1])
-            loss = functional.cross_entropy(logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
-        optimizer.zero_grad(set_to_none=True)
-        loss.backward()
-        optimizer.step()
-        return loss
-
-    for _ in range(WARM_STEPS):
-        step()
-    meet(options, "warm")
-    made = exchanges(options) if node else 0.0
-    times, ends = [], [time.perf_counter()]
-    while ends[-1] - ends[0] < options.seconds:
-        loss = step().item()  # each step, as most loops do
-        if node:
-            node.log(loss=loss)
-        ends.append(time.perf_counter())
-        times.append(ends[-1] - ends[-2])
-    times.sort()
-    found |= {
-        "steps/s": round(len(times) / (ends[-1] - ends[0]), 2),
-        "ms a step, median": round(times[len(times) // 2] * 1e3, 2),
-        "ms a step, 99th percentile": round(times[int(len(times) * 0.99)] * 1e3, 2),
-        "loss": round(loss, 3),
-        "exchanges": exchanges(options) - made if node else 0,
-    }
-    status = Path("/proc/self/status").read_text()
-    found["host MB"] = {
-        key: int(size) // 1000 for key, size in re.findall(r"(VmRSS|RssShmem|VmPin):\s+(\d+) kB", status)
-    }
-    meet(options, "measured")
-    if node:
-        node.detach()
-    return found
-
-
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name, kind in {"port": int, "seed-port": int, "nodes": int, "elements": int, "seconds": float}.items():
-        parser.add_argument(f"--{name}", type=kind, default=0)
-    for name in ("role", "folder", "run", "node", "result", "device", "size"):
+    for name in ("port", "seed-port", "nodes", "elements"):
+        parser.add_argument(f"--{name}", type=int, default=0)
+    for name in ("role", "folder", "run", "node", "result", "device"):
         parser.add_argument(f"--{name}", default="")
     parser.add_argument("--dtype", default="float32")
     parser.add_argument("--pause-s", type=float, default=0.01)
-    for name in ("joined", "fail-first", "pageable", "replace", "sharded"):
+    for name in ("fail-first", "pageable", "replace", "sharded"):
         parser.add_argument(f"--{name}", type=int, default=0)
     parser.add_argument("--small", action="store_true")
     options = parser.parse_args()
     roles = {
         "pages": lambda _: pages(1 << 26 if options.small else 1 << 30),
         "exact": exact,
-        "speed": speed,
         "ranks": lambda _: ranks(
             options.device,
             options.node,

@@ -2,28 +2,63 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from statistics import mean
-from typing import Any
 
+from gpu.large import LARGE, measure_loss, measure_speed, survive_events
 from gpu.processes import Found, Runner, device_count
+from gpu.runs import Bench
+from gpu.short import HABITS, PATTERNS, check_habit, check_pattern
 
-__all__ = ["GROUPS", "Part", "parts"]
+__all__ = ["GROUPS", "SCRIPTS", "SIDE_BY_SIDE", "Part", "parts"]
 
-RATE = {"tiny": 0.0, "110M": 0.98, "1B": 0.97}
-"""Least part of the steps a second that a node may leave."""
-PERCENTILE = 1.05
-"""Most that it may add to the 99th percentile of a step."""
-DEVICE_SHARE = 0.06
 SCHEDULE_ERROR = 0.04
 """Most that a schedule may differ from the part of all batches that has been trained."""
 SETTLING_BATCHES = 20
 """After a restart, a schedule may take so many batches to catch up, as the first steps overflow."""
 
-GROUPS = ("pages", "exact", "habits", "ranks", "speed", "stacks")
+GROUPS = ("pages", "exact", "joined", "ranks", "patterns", "habits", "speed", "loss", "events", "stacks")
+SIDE_BY_SIDE = ("patterns", "habits")
+"""The groups whose parts measure no time, and need little memory."""
+WITH_EVENTS = ("gpt", "bert")
 RANKS = {"a": 2, "b": 1}
 """Ranks of the two nodes in the group `ranks`."""
+SCRIPTS = (*PATTERNS, *HABITS, *LARGE)
+
+_OF_SCRIPTS = {
+    "patterns": (
+        PATTERNS,
+        check_pattern,
+        "the script finds its results right, or is refused with the true reason",
+        "the first lines of the script say what it checks",
+    ),
+    "habits": (
+        HABITS,
+        check_habit,
+        "about the loss of plain Python, without a warning",
+        "--auto does not follow this habit on the device",
+    ),
+    "speed": (
+        LARGE,
+        measure_speed,
+        "the node has dry iterations, and exchanges",
+        "the nodes have not shared the training: see their logs",
+    ),
+    "loss": (
+        LARGE,
+        measure_loss,
+        "the loss of plain Python, without a warning",
+        "the nodes train another model than one machine",
+    ),
+    "events": (
+        WITH_EVENTS,
+        survive_events,
+        "the loss of plain Python, after a kill and a stop",
+        "a restart has lost a part of the model or of the optimizer's state",
+    ),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,16 +71,26 @@ class Part:
     run: Callable[[], Found]
 
 
-def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[Part]:
-    """Yield the parts of these groups in order. seconds: duration of each measurement."""
-    if "pages" in groups:
+def parts(runner: Runner, bench: Bench, group: str, only: Collection[str]) -> Iterator[Part]:
+    """Yield the parts of a group in order. only: if not empty, the names of the scripts to run."""
+    if group not in _OF_SCRIPTS:
+        yield from _own_parts(runner, group)
+        return
+    scripts, check, expect, if_not = _OF_SCRIPTS[group]
+    for name in scripts:
+        if name in only or not (only or (name == "qlora" and not bench.on_gpu)):  # its optimizer pages GPU memory
+            yield Part(f"{group}: {name}", expect, if_not, functools.partial(check, bench, name))
+
+
+def _own_parts(runner: Runner, group: str) -> Iterator[Part]:
+    if group == "pages":
         yield Part(
             "host memory can be page-locked, and copies do not block",
             "a call takes under half of its copy's time, and item() in between waits for one piece of 32 MiB at most",
             "the driver does not lock memory here (WSL2, Jetson, confidential computing): steps wait for copies",
             lambda: {"ok": False, **runner.run("pages", "pages", "a")["a"]},
         )
-    if "exact" in groups:
+    if group == "exact":
         yield _exact(
             runner, "in fp32", "a delta was lost, torn or doubled on its way to or from the device", run="exact-fp32"
         )
@@ -63,7 +108,7 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
             run="exact-again",
             **{"fail-first": 1},
         )
-    if "habits" in groups:
+    if group == "joined":
         yield _exact(
             runner,
             "though the script replaces its parameters after each step",
@@ -97,7 +142,7 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
             "the schedule moves wrongly when the gradient scaler skips a step, or --auto does not follow the script",
             lambda: _unchanged(runner),
         )
-    if "ranks" in groups:
+    if group == "ranks":
         yield _ranked(runner, "two ranks in step", "the ranks of a node did not add the same deltas at the same step")
         if runner.device == "cpu" or device_count(runner.device) >= RANKS["a"]:  # gloo shards no model on a GPU
             yield _ranked(
@@ -106,17 +151,7 @@ def parts(runner: Runner, seconds: float, groups: tuple[str, ...]) -> Iterator[P
                 "a rank has copied other rows than its own: see CopyingReplica",
                 sharded=1,
             )
-    if "speed" in groups:
-        for size in ["tiny"] if runner.small else ["110M", "1B"]:
-            for names in ("a", "ab"):
-                yield Part(
-                    f"steps of {size} parameters, {len(names)} on the device, loss.item() in each",
-                    f"{RATE[size]:.0%} of the steps a second without a node, the 99th percentile of a step at most "
-                    f"{PERCENTILE} times, {DEVICE_SHARE:.0%} of the parameters' memory",
-                    "the training thread waits: compare `ms of item() meanwhile` above, and profile a step",
-                    lambda size=size, names=names: _speed(runner, size, names, seconds),  # type: ignore[misc]
-                )
-    if "stacks" in groups:
+    if group == "stacks":
         yield Part(
             "real fine-tuning stacks train on two nodes, through a late join, a checkpoint and a kill",
             "each ends near the loss of its script alone, and no usual step waits for the device",
@@ -161,32 +196,4 @@ def _unchanged(runner: Runner) -> Found:
         "steps skipped after the restart": skipped,
         "largest error of the schedule": round(error, 3),
         "loss, first and last": f"{first:.4f}, {last:.4f}",
-    }
-
-
-def _speed(runner: Runner, size: str, names: str, seconds: float) -> Found:
-    given: dict[str, Any] = {"size": size, "seconds": seconds}
-    alone = runner.run("speed", f"{size}-{names}-alone", names, **given)
-    return _compared(alone, runner.run("speed", f"{size}-{names}-joined", names, joined=1, **given), size)
-
-
-def _compared(alone: dict[str, Found], joined: dict[str, Found], size: str) -> Found:
-    """Compare the speed with a node to that without."""
-    both = {"without": alone, "with": joined}
-    if any("failed" in one for nodes in both.values() for one in nodes.values()):
-        return {"ok": False, **both}
-
-    def least(nodes: dict[str, Found], key: str) -> float:
-        return min(float(one[key]) for one in nodes.values())
-
-    rate = least(joined, "steps/s") / least(alone, "steps/s")
-    slowest = least(joined, "ms a step, 99th percentile") / least(alone, "ms a step, 99th percentile")
-    device = max(float(one.get("device memory, part of the parameters", 0)) for one in joined.values())
-    exchanged = len(joined) == 1 or all(one["exchanges"] > 0 for one in joined.values())
-    fast = size == "tiny" or (rate >= RATE[size] and slowest <= PERCENTILE)
-    return {
-        "ok": fast and exchanged and device <= DEVICE_SHARE,
-        "part of the steps/s": round(rate, 3),
-        "99th percentile, times that without": round(slowest, 3),
-        **both,
     }

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from typing import Any
 __all__ = ["Found", "Runner", "device_count", "importable", "node_settings"]
 
 NEEDED = {
+    "adpsgd_cli": "adpsgd-node",
     "aiohttp": "aiohttp",
     "cryptography": "cryptography",
     "dns": "dnspython",
@@ -31,6 +33,8 @@ NEEDED = {
     "typer": "typer",
 }
 """What the product imports, and what it is called to pip."""
+LIBRARIES = ("bitsandbytes", "torchao")
+"""What some scripts need, and CUDA images rarely have."""
 
 PORTS_A_GROUP = 20
 LOG_LINES = 12
@@ -157,39 +161,36 @@ def _ended(
 
 
 def importable(folder: Path, wheels: Path) -> Mapping[str, str]:
-    """Return an environment in which this checkout can be imported as if it were installed.
+    """Return an environment in which this checkout is installed.
 
     What Python lacks is installed from `wheels` into `folder`. Raises `SystemExit` naming what is missing there, too.
     """
     root, packages = Path(__file__).parents[2], folder / "packages"
-    information = packages / "adpsgd_node-0.dist-info"
-    information.mkdir(parents=True)
-    (information / "METADATA").write_text("Metadata-Version: 2.1\nName: adpsgd-node\nVersion: 0\n")
-    (packages / "adpsgd_cli").symlink_to(root / "cli")
-    path = [str(packages), str(root), str(root / "benchmarks"), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    path = [str(packages), str(root / "benchmarks"), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, path))}
-    missing = _missing(environment)
-    if missing and wheels.is_dir():
-        _install(missing, wheels, packages)
-        missing = _missing(environment)
-    if missing:
-        raise SystemExit(f"{sys.executable} lacks {', '.join(missing)}: install them, or run `make gpu-wheels` before")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-index"]
+    pip += [f"--find-links={wheels}", f"--target={packages}"]
+    if importlib.util.find_spec("adpsgd_cli") is None:  # this compiles the kernels of the exchanges, too
+        subprocess.run([*pip, "--no-deps", str(root)], check=False)
+    if missing := _missing(NEEDED, environment):
+        subprocess.run([*pip, *missing], check=False)
+        if missing := _missing(NEEDED, environment):
+            raise SystemExit(
+                f"{sys.executable} lacks {', '.join(missing)}: install them, or run `make gpu-wheels` before"
+            )
+    for library in LIBRARIES:
+        if importlib.util.find_spec(library) is None:  # their dependencies would bring another torch
+            subprocess.run([*pip, "--no-deps", library], check=False)
     return environment
 
 
-def _missing(environment: Mapping[str, str]) -> list[str]:
-    """Name the packages that cannot be imported; the generated protobuf code tells if protobuf is too old."""
+def _missing(packages: Mapping[str, str], environment: Mapping[str, str]) -> list[str]:
+    """Name the packages whose modules cannot be imported."""
     look = (
         "import importlib, sys\nfor name in sys.argv[1:]:\n"
         "  try: importlib.import_module(name)\n  except Exception: print(name)"
     )
-    modules = [*NEEDED, "adpsgd_node.wire.v1.membership_pb2"]
     told = subprocess.run(
-        [sys.executable, "-c", look, *modules], env=environment, capture_output=True, text=True, check=True
+        [sys.executable, "-c", look, *packages], env=environment, capture_output=True, text=True, check=True
     )
-    return sorted({NEEDED.get(name, "protobuf") for name in told.stdout.split()})
-
-
-def _install(packages: Sequence[str], wheels: Path, target: Path) -> None:
-    command = ["-m", "pip", "install", "--quiet", "--no-index", f"--find-links={wheels}", f"--target={target}"]
-    subprocess.run([sys.executable, *command, *packages], check=False)
+    return sorted({packages[name] for name in told.stdout.split()})
