@@ -27,7 +27,7 @@ class BatchCopies:
         self._watched: list[tuple[Tensor, Kept]] = []
         self._pinned: set[Kept] = set()
         """The page-locked tensors of the batch. The copy of any other one to a GPU would make the script wait."""
-        self._may_pin = torch.cuda.is_initialized()
+        self._may_pin = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         self._checks_left = CHECKED_BATCHES
         self._is_changed = False
 
