@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import statistics
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,7 +40,7 @@ Result = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """The timed steps of one script."""
+    """The timed iterations of one script."""
 
     real_ms: float
     """The time of all real iterations, and of the dry ones that end with a real optimizer step."""
@@ -51,20 +52,15 @@ class Times:
 
     @classmethod
     def of(cls, result: Result) -> Times:
-        times, size, real = result["iterations_ms"], result["micro_batches"], set(result["real"])
-        real_ms, backward_passes, real_steps, micro_batches_ms, dry_ms = 0.0, 0, 0, [], []
-        for first in range(size * round(WARM_UP * len(times) / size), len(times) - size + 1, size):
-            step = range(first, first + size)
-            if not set(result["untimed"]).isdisjoint(step):
-                continue
-            computed = real.intersection(step)
-            timed_as_real = computed | {step[-1]} if computed else set()
-            real_ms += sum(times[number] for number in timed_as_real)
-            backward_passes += len(computed)
-            real_steps += bool(computed)
-            micro_batches_ms += [times[number] for number in computed - {step[-1]}]
-            dry_ms += [times[number] for number in step if number not in timed_as_real]
-        return cls(real_ms, backward_passes, real_steps, micro_batches_ms, dry_ms)
+        times, passes, steps = result["iterations_ms"], Counter(result["passes"]), Counter(result["steps"])
+        timed = [number for number in range(round(WARM_UP * len(times)), len(times)) if number not in result["untimed"]]
+        return cls(
+            real_ms=sum(times[number] for number in timed if passes[number] or steps[number]),
+            backward_passes=sum(passes[number] for number in timed),
+            real_steps=sum(steps[number] for number in timed),
+            micro_batches_ms=[times[number] for number in timed if passes[number] == 1 and not steps[number]],
+            dry_ms=[times[number] for number in timed if not (passes[number] or steps[number])],
+        )
 
     @property
     def iteration_ms(self) -> float:
@@ -100,7 +96,7 @@ def measure_speed(bench: Bench, name: str) -> Found:
         "memory": more_bytes <= allowed_bytes,
     }
     return {
-        "ok": exchanges > 1 and bool(shared.dry_ms),
+        "ok": exchanges > 1 and len(node["passes"]) < len(plain["passes"]),
         "missed aims": [aim for aim, is_met in aims.items() if not is_met],
         "trained parameters, millions": round(plain["trained_parameters"] / 1e6, 1),
         "plain Python's iteration, ms": round(alone.iteration_ms, 2),
@@ -119,12 +115,13 @@ def measure_loss(bench: Bench, name: str) -> Found:
     """Train a workload on two nodes that share the device, and beside them under plain Python with several seeds."""
     bench.write_tokens()
     with bench.two_nodes(f"{name}-loss", LARGE[name]) as machines:
-        losses = []
+        alone = []
         for seed in range(SEEDS):
             with bench.plain(f"{name}-seed-{seed}", LARGE[name].with_seed(seed)) as machine:
-                losses.append(machine.result()["loss"])
+                alone.append(machine.result())
         nodes = [machine.result() for machine in machines]
-    shares = [len(node["real"]) / len(node["iterations_ms"]) for node in nodes]
+    losses = [result["loss"] for result in alone]
+    shares = [len(node["passes"]) / len(alone[0]["passes"]) for node in nodes]
     loss, warnings = max(node["loss"] for node in nodes), [line for node in nodes for line in node["warnings"]]
     aims = {"loss": loss <= max(losses), "real iterations": nodes[0]["micro_batches"] == 1 or max(shares) <= REAL_SHARE}
     return {
@@ -163,7 +160,7 @@ def survive_events(bench: Bench, name: str) -> Found:
         "ok": max(node["loss"] for node in nodes) <= WRONG_LOSS * alone["loss"],
         "held-out loss, plain Python": round(alone["loss"], 4),
         "held-out loss, nodes": ", ".join(f"{node['loss']:.4f}" for node in nodes),
-        "real iterations after the stop": ", ".join(f"{len(node['real'])} of {iterations}" for node in nodes),
+        "real iterations after the stop": ", ".join(f"{len(node['passes'])} of {iterations}" for node in nodes),
         "warnings after the stop": [line for node in nodes for line in node["warnings"]],
     }
 

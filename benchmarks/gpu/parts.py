@@ -43,7 +43,7 @@ _OF_SCRIPTS = {
     "speed": (
         LARGE,
         measure_speed,
-        "the node has dry iterations, and exchanges",
+        "the node exchanges, and computes less than plain Python",
         "the nodes have not shared the training: see their logs",
     ),
     "loss": (

@@ -64,7 +64,7 @@ class Machine:
         return (self.folder / "log.txt").read_bytes()[self._read_from :].decode(errors="replace")
 
     def progress(self) -> tuple[int, int]:
-        """Return how many iterations the latest start has made, and how many of them were real."""
+        """Return how many iterations the latest start has made, and how many backward passes."""
         made, real = [("0", "0"), *re.findall(r"PROGRESS (\d+) (\d+)\n", self.log)][-1]
         return int(made), int(real)
 
@@ -140,8 +140,12 @@ class Bench:
         self._folder, self._limit_s = folder, limit_s
         self._writing = threading.Lock()
         self._ports = itertools.count(first_port)
+        # As a module of the project, the probe would be a part of the script's state, which a restart restores.
+        (installed := folder / "site-packages").mkdir()
+        shutil.copyfile(WORKLOADS / "probe.py", installed / "probe.py")
         self._environment = {
             **os.environ,
+            "PYTHONPATH": os.pathsep.join([str(installed), os.environ["PYTHONPATH"]]),
             **({"PROBE_SMALL": "1"} if small else {}),
             **({} if on_gpu else {"CUDA_VISIBLE_DEVICES": ""}),
             "PROBE_TOKENS": str(folder / "tokens.pt"),
@@ -193,6 +197,5 @@ class Bench:
         folder = self._folder / name
         folder.mkdir()
         shutil.copyfile(script.file, folder / "train.py")
-        shutil.copyfile(WORKLOADS / "probe.py", folder / "probe.py")
         command = [*launcher, "train.py", *script.arguments]
         return Machine(folder, command, self._environment | variables, self._limit_s)

@@ -33,7 +33,7 @@ def check_habit(bench: Bench, name: str) -> Found:
     return {
         "ok": max(node["loss"] for node in nodes) <= WRONG_LOSS * plain["loss"] and not warnings,
         "held-out loss, plain Python and nodes": ", ".join(f"{result['loss']:.4f}" for result in (plain, *nodes)),
-        "real iterations": ", ".join(f"{len(node['real']) / len(node['iterations_ms']):.0%}" for node in nodes),
+        "real iterations": ", ".join(f"{len(node['passes']) / len(plain['passes']):.0%}" for node in nodes),
         "warnings": warnings,
     }
 

@@ -25,6 +25,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 ON_GPU = DEVICE == "cuda"
@@ -35,7 +36,9 @@ PRINT_EVERY = 10
 _hold = Path(os.environ["PROBE_HOLD"]) if "PROBE_HOLD" in os.environ else None
 _marks: list[Any] = []
 """The start of each iteration, and the end of the last: events on a GPU, else seconds."""
-_real: set[int] = set()
+_passes: list[int] = []
+_steps: list[int] = []
+"""The iteration of each backward pass that has run, and of each optimizer step that has followed one."""
 _untimed: set[int] = set()
 _found: dict[str, Any] = {}
 
@@ -47,13 +50,14 @@ def tokens(length: int) -> Tensor:
 
 
 def watch(model: nn.Module, micro_batches: int = 1) -> None:
-    """Count the iterations in which a gradient reaches the model's last trained parameter."""
+    """Count the backward passes whose gradient reaches the model's last trained parameter."""
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     _found["micro_batches"] = micro_batches
     _found["parameter_bytes"] = sum(parameter.nbytes for parameter in model.parameters())
     _found["trained_parameters"] = sum(parameter.numel() for parameter in trained)
     watched = min(trained, key=Tensor.numel) if IDLE_S else trained[-1]
-    watched.register_hook(lambda _: _real.add(len(_marks) - 1))
+    watched.register_hook(lambda _: _passes.append(len(_marks) - 1))
+    register_optimizer_step_post_hook(_note_step)
     if IDLE_S:
         _make_idle(model, watched)
 
@@ -63,7 +67,7 @@ def tick() -> None:
     while _hold is not None and _hold.exists():
         time.sleep(0.05)  # between two looks
     if len(_marks) % PRINT_EVERY == 0:
-        print(f"PROGRESS {len(_marks)} {len(_real)}", flush=True)
+        print(f"PROGRESS {len(_marks)} {len(_passes)}", flush=True)
     _found.setdefault("began", time.time())
     _mark()
 
@@ -90,8 +94,15 @@ def report(loss: float) -> None:
     if address := os.environ.get("PROBE_METRICS"):
         with urllib.request.urlopen(address, timeout=30) as answer:
             Path("metrics.txt").write_bytes(answer.read())
-    Path("probe.json").write_text(json.dumps(_found | {"loss": loss, "real": [*_real], "untimed": [*_untimed]}))
+    _found.update(loss=loss, passes=_passes, steps=_steps, untimed=[*_untimed])
+    Path("probe.json").write_text(json.dumps(_found))
     print(f"held-out loss {loss:.4f}", flush=True)
+
+
+def _note_step(*_: object) -> None:
+    if len(_passes) > _found.get("passes_before_step", 0):
+        _found["passes_before_step"] = len(_passes)
+        _steps.append(len(_marks) - 1)
 
 
 def _mark() -> None:
