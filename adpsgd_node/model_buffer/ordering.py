@@ -20,7 +20,9 @@ REORDERS = platform.machine() != "x86_64"
 Words = TypeVar("Words")
 
 try:
-    from adpsgd_node.kernels._fused import fence
+    from adpsgd_node.kernels import _fused
+
+    fence = _fused.fence
 except ImportError:  # installed without a compiler
 
     def fence() -> None:
