@@ -28,7 +28,7 @@ from make_b4f973a7 import LEFT_OUT, make
 from support import release_0_7
 from support.node_process import Nodes, node_group
 from support.release_0_6 import STORED_ROOT, STORED_WORK, replace_paths
-from support.released import LOAD_LIMIT_S, ROOT, end_of
+from support.released import LOAD_LIMIT_S, ROOT, STOPPED, end_of
 
 EPOCH_STEPS = 20
 
@@ -40,6 +40,9 @@ def hide_machine(nodes: Nodes, release: ModuleType) -> None:
     for seal in release.STORED.rglob("aside/*.seal"):
         _, boot = json.loads(seal.read_text())
         seal.write_text(seal.read_text().replace(boot.strip(), str(uuid.UUID(int=0))))
+    for lease in release.STORED.rglob(".lease-*"):
+        if (text := lease.read_text()).startswith("{"):  # its node has not released it
+            lease.write_text(json.dumps(json.loads(text) | {"host": "gpu-a", "kernel": str(uuid.UUID(int=0))}))
 
 
 def store(nodes: Nodes, release: ModuleType, name: str, source: Path | None = None) -> None:
@@ -69,7 +72,7 @@ async def stop_in(nodes: Nodes, release: ModuleType, script: str, epoch: int) ->
     await node.until(lambda: list(nodes.folder.glob("results/*.pt")), "an epoch", LOAD_LIMIT_S)
     await node.wait_for(lambda status: status.step > epoch * EPOCH_STEPS + 2, "steps of the slow epoch")
     node.signal(signal.SIGTERM)
-    assert await end_of(node) == 0, node.text()
+    assert await end_of(node) in STOPPED, node.text()
 
 
 async def hang_after(nodes: Nodes, release: ModuleType, script: str, epoch: int, *options: str) -> None:

@@ -26,10 +26,10 @@ from make_f020aa5 import interface
 from support import release_0_4
 from support.node_process import Nodes, node_group
 from support.release_0_3 import steps_of
-from support.released import LOAD_LIMIT_S, end_of, pages, released_program
+from support.released import LOAD_LIMIT_S, STOPPED, end_of, pages, released_program
 
 STEPS = 110
-LEFT_OUT = shutil.ignore_patterns(".lock", ".trainer", ".tmp-*", "node.log")
+LEFT_OUT = shutil.ignore_patterns(".lock", ".address", ".trainer", ".tmp-*", "node.log")
 
 
 def command(nodes: Nodes, commit: str, *words: str) -> str:
@@ -54,14 +54,14 @@ async def make(nodes: Nodes, release: ModuleType) -> None:
     await a.until(lambda: len(steps_of(a)) >= STEPS, "its steps", LOAD_LIMIT_S)
     for node in (b, a):
         node.signal(signal.SIGTERM)
-        assert await end_of(node) == 0, node.text()
+        assert await end_of(node) in STOPPED, node.text()
     shutil.copytree(nodes.folder / "a", stored / "stopped", ignore=LEFT_OUT)
     assert list(stored.glob("stopped/checkpoints/*/extra-samples.json")), "the nodes have trained no extra samples"
 
     again = start(nodes, "a", key, released=True)
     assert await end_of(again) == 0, again.text()
     shutil.copytree(nodes.folder / "a", stored / "finished", ignore=LEFT_OUT)
-    for older in sorted(stored.glob("finished/checkpoints/*"))[:-1]:
+    for older in sorted(stored.glob("finished/checkpoints/[0-9]*"))[:-1]:
         shutil.rmtree(older)
     # Version 0.8.0 copies the script's list of its earlier steps to the new working folder.
     earlier = steps_of(a)

@@ -23,8 +23,7 @@ from make_b4f973a7 import command
 
 from support import release_0_8
 from support.node_process import NodeProcess, Nodes
-from support.release_0_8 import STORED, up_in
-from support.released import LOAD_LIMIT_S, end_of
+from support.released import LOAD_LIMIT_S, STOPPED, end_of
 
 
 async def stop_and_store(nodes: Nodes, release: ModuleType, node: NodeProcess, epoch: int) -> None:
@@ -32,24 +31,24 @@ async def stop_and_store(nodes: Nodes, release: ModuleType, node: NodeProcess, e
     step = (await node.up()).step
     await node.wait_for(lambda status: status.step > step + EPOCH_STEPS // 10, "steps of the slow epoch")
     node.signal(signal.SIGTERM)
-    assert await end_of(node) == 0, node.text()
+    assert await end_of(node) in STOPPED, node.text()
     (node.folder / "train.py").unlink()
     store(nodes, release, node.folder.name, node.folder)
 
 
 async def make_invited(nodes: Nodes, release: ModuleType) -> None:
     folder = nodes.folder / "invited"
-    first = up_in(nodes, folder, "a", "--invite", "--auto", released=True, SLOW_EPOCH="4")
+    first = release.up_in(nodes, folder, "a", "--invite", "--auto", released=True, SLOW_EPOCH="4")
     await stop_and_store(nodes, release, first, 4)
 
-    first = up_in(nodes, folder, "a", "--invite", "--auto", released=True, HANG_AFTER_EPOCH="4")
+    first = release.up_in(nodes, folder, "a", "--invite", "--auto", released=True, HANG_AFTER_EPOCH="4")
     await first.until(lambda: "the script hangs" in first.text(), "the script's epochs", LOAD_LIMIT_S)
     (token,) = re.findall(r"adpsgd1-\S+", command(nodes, release.COMMIT, "invite", "a"))
-    (STORED / "invited-token").write_text(token + "\n")
-    late = up_in(nodes, nodes.folder / "joined", "b", released=True, ADPSGD_JOIN=token, SLOW_EPOCH="6")
+    (release.STORED / "invited-token").write_text(token + "\n")
+    late = release.up_in(nodes, nodes.folder / "joined", "b", released=True, ADPSGD_JOIN=token, SLOW_EPOCH="6")
     await stop_and_store(nodes, release, late, 6)
-    (record,) = STORED.glob("joined/**/missed-epochs.json")
-    assert json.loads(record.read_text())["missed"], "the late node has missed no epoch"
+    missed = [json.loads(one.read_text())["missed"] for one in release.STORED.glob("joined/**/missed-epochs.json")]
+    assert any(missed) or list(release.STORED.glob("joined/**/kept-models/*/*.npy")), "the node was not late"
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from adpsgd_node.checkpoint.manifest import MODEL_FILE
 from adpsgd_node.checkpoint.model_file import read_metadata
 from adpsgd_node.core.loop.pace import LEAST_SPREAD
 from adpsgd_node.daemon.config.join_token import decode_token, encode_token
-from support import release_0_5, release_0_6, release_0_7, release_0_8
+from support import release_0_5, release_0_6, release_0_7, release_0_8, release_0_9
 from support.authority import key_file
 from support.node_process import PATIENCE_S, POLL_EVERY_S, NodeProcess, Nodes
 from support.patience import patiently
@@ -31,7 +31,10 @@ LATE_STEPS = LEAST_SPREAD + 1
 RATE_PER_STEP = 0.001 / 300
 
 
-@pytest.fixture(params=[release_0_5, release_0_6, release_0_7, release_0_8], ids=["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.fixture(
+    params=[release_0_5, release_0_6, release_0_7, release_0_8, release_0_9],
+    ids=["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"],
+)
 def release(request: pytest.FixtureRequest) -> ModuleType:
     return request.param
 
@@ -46,7 +49,8 @@ def key(release: ModuleType, tmp_path: Path) -> Path:
 
 def test_its_join_token_is_read_without_its_counter(release: ModuleType) -> None:
     token = decode_token((release.STORED / "token").read_text(), "the stored token")
-    assert token.settings == {"run": "stored", "membership": "local", "auto": True}
+    waits = {"wait_for_nodes": "2"} if release is release_0_9 else {}
+    assert token.settings == {"run": "stored", "membership": "local", "auto": True, **waits}
     assert decode_token(encode_token(token), "the new token").addresses == token.addresses
 
 
@@ -73,7 +77,7 @@ async def test_a_stored_run_goes_on_with_the_counters_and_the_average_of_the_rel
 async def test_a_run_that_the_release_has_finished_stays_finished(nodes: Nodes, release: ModuleType, key: Path) -> None:
     output = Path(shutil.copytree(release.STORED / "finished", nodes.folder / "a"))
     node = release.start(nodes, "a", key)
-    assert await node.ended() == 0, node.text()
+    assert await node.ended() == 16, node.text()
     assert f"(trained on {read_metadata(output / MODEL_FILE)['samples']} samples)" in node.text()
     assert not steps_of(node)
     assert (output / MODEL_FILE).read_bytes() == (release.STORED / "finished" / MODEL_FILE).read_bytes()

@@ -11,7 +11,7 @@ from types import ModuleType
 
 import pytest
 
-from support import release_0_7, release_0_8
+from support import release_0_7, release_0_8, release_0_9
 from support.node_process import NodeProcess, Nodes
 from support.released import end_of
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(400)
 AT_STOP = "interrupted/results"
 
 
-@pytest.fixture(params=[release_0_7, release_0_8], ids=["0.7.0", "0.8.0"])
+@pytest.fixture(params=[release_0_7, release_0_8, release_0_9], ids=["0.7.0", "0.8.0", "0.9.0"])
 def release(request: pytest.FixtureRequest) -> ModuleType:
     return request.param
 

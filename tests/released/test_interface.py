@@ -118,6 +118,11 @@ def test_the_configuration_file_for_kubernetes_of_version_0_6_is_read() -> None:
     assert (config.trainer.auto, config.target.stay) == (True, True)
 
 
+def test_the_configuration_file_for_kubernetes_of_version_0_9_is_read() -> None:
+    config = compose(NodeConfig, FOLDER / "written/271c6821/node.toml", {}, {"ADPSGD_INSECURE": "true"})
+    assert (config.trainer.auto, config.target.stay) == (True, True)
+
+
 @pytest.mark.slow
 async def test_the_unchanged_example_of_version_0_7_trains(nodes: Nodes) -> None:
     node = nodes.start("a", "--auto", "--steps=50", script=[str(FOLDER / "written/94102814/regression.py")])

@@ -23,6 +23,7 @@ def start(
     released: bool = False,
     seeds: Sequence[str] = (),
     commit: str = COMMIT,
+    options: Sequence[str] = (),
 ) -> NodeProcess:
     """Start a node whose output folder has the node's name. arguments: further ones for the script."""
     return nodes.start(
@@ -34,6 +35,7 @@ def start(
         "--max-slowdown=100",
         f"--key-file={key}",
         f"--output={nodes.folder / name}",
+        *options,
         script=[str(SCRIPTS / "averaged.py"), *arguments],
         seeds=seeds,
         run="stored",

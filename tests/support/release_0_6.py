@@ -47,7 +47,7 @@ def unpack_killed(folder: Path) -> None:
 def replace_paths(folder: Path, paths: dict[str, str]) -> None:
     """Replace paths in a node's records. A file that is set aside is named after its path, so it is renamed."""
     for file in folder.rglob("*"):
-        if file.suffix in (".json", ".jsonl", ".txt"):
+        if file.suffix in (".json", ".jsonl", ".txt", ".sh"):
             for old, new in paths.items():
                 if old in (text := file.read_text()):
                     file.write_text(text.replace(old, new))

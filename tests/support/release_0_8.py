@@ -23,12 +23,12 @@ unpack = functools.partial(release_0_7.unpack, stored=STORED)
 
 
 def up_in(
-    nodes: Nodes, folder: Path, name: str, *options: str, released: bool = False, **variables: str
+    nodes: Nodes, folder: Path, name: str, *options: str, released: bool = False, commit: str = COMMIT, **variables: str
 ) -> NodeProcess:
     """Start a node as README does, with its key and its output in the working folder."""
     words = ["up", f"--name={name}", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", *options, "train.py", "results"]
     if released:
-        variables["PYTHONPATH"] = f"{released_program(COMMIT)}:{LEAN}"
+        variables["PYTHONPATH"] = f"{released_program(commit)}:{LEAN}"
     return type_in(nodes, folder, name, *words, **variables)
 
 

@@ -30,6 +30,9 @@ TRAINER = Path("tests/support/numpy_trainer.py")
 LOAD_LIMIT_S = 200.0
 """Seconds for loading torch, which may have to be read from disk and compiled."""
 
+STOPPED = (0, 75)
+"""The exit codes of a stopped node: before version 0.9.0, and from then on."""
+
 ROOT = Path(__file__).parents[2]
 
 
