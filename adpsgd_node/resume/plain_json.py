@@ -1,7 +1,8 @@
 """Convert the plain data of a script to JSON and back, with its types.
 
 A value that JSON has stays as it is. Any other becomes an object whose only key names its type. Reading imports
-nothing, and creates only the types in this file, and dataclasses and named tuples that the script has defined.
+nothing, and creates only the types in this file, and the dataclasses, named tuples and members of enums
+that the script has defined or imported.
 
 A script may copy its arguments into its data, as into each row of a history. Any of them may be a secret, and users
 upload the folder with that data. So such a text is stored as a digest, and found again among the arguments. The
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import enum
 import functools
 import hashlib
 import os
@@ -85,6 +87,14 @@ class Encoder:
             return "deque", list(value), value.maxlen
         if kind is SimpleNamespace:
             return "namespace", vars(value)
+        if issubclass(kind, enum.Enum) and _class_named(kind.__module__, kind.__qualname__) is kind:
+            # A combination of flags has no name of its own, and another value may be any object.
+            return (
+                "enum",
+                kind.__module__,
+                kind.__qualname__,
+                value.value if isinstance(value, enum.Flag) else value.name,
+            )
         if issubclass(kind, Path):
             return "path", str(value)
         if (kind is np.ndarray or issubclass(kind, np.generic)) and value.dtype.kind in "biuf":
@@ -158,6 +168,10 @@ def _build(name: str, parts: list[Any], device: torch.device) -> Any:
                 raise TypeError("no dtype of torch")
             flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype, device="cpu")
             return flat.reshape(shape).to(device if on_device else "cpu", copy=True)
+        case "enum", module, qualname, key if isinstance(kind := _class_named(module, qualname), enum.EnumType):
+            members: Any = kind
+            if isinstance(key, int) or key in members.__members__:
+                return members(key) if isinstance(key, int) else members[key]
         case "record", module, qualname, values if names := _field_names(kind := _class_named(module, qualname)):
             fields = dict(zip(names, values, strict=True))
             if issubclass(kind, tuple):
@@ -185,7 +199,10 @@ def _text(array: Any) -> str:
 
 
 def _class_named(module: str, name: str) -> Any:
-    return getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    return found
 
 
 def _field_names(kind: Any) -> list[str] | None:

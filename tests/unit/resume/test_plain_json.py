@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass
@@ -28,11 +29,22 @@ class Pair(NamedTuple):
     loss: float
 
 
+class Mode(enum.Flag):
+    TRAINING = 1
+    COMPILED = 2
+
+
+class Model:
+    class Stage(enum.Enum):
+        WARM_UP = print
+
+
 def test_each_type_comes_back() -> None:
     values = [None, True, 2**70, float("inf"), float("nan"), "é", (1, [2.5]), {3}, {1: {"a": ()}}, Path("a/b")]
     values += [OrderedDict(a=1), Counter("aab"), defaultdict(list, a=[1]), deque([1], 2), SimpleNamespace(a=1)]
     values += [np.float32(0.1), np.float64(1), np.arange(6).reshape(2, 3).T, Row(0.5), Pair(1, 0.5)]
     values += [torch.tensor(0.1), torch.ones(2, 3, dtype=torch.bfloat16).T, torch.empty(0), torch.tensor([True])]
+    values += [Mode.TRAINING, Mode.TRAINING | Mode.COMPILED, Model.Stage.WARM_UP]
     assert repr(decode(json.loads(json.dumps(Encoder(10_000).encode(values))), CPU)) == repr(values)
 
 
