@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import string
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import Annotated
 from adpsgd_node.text import tidy
 
 _UNIT_CHARACTERS = string.ascii_letters + "%/ "
+_GROUPED = re.compile(r"[1-9]\d{0,2}\.000")
 _MAX_DIGITS = 400
 """Longest number whose digits are written out; a float has at most 309 before its point."""
 
@@ -33,6 +35,9 @@ class Quantity:
 
     def read(self, kind: type[int] | type[float], value: object) -> int | float:
         """Convert text or a number to an int or a finite float. Raises `ValueFormatError`."""
+        if kind is int and isinstance(value, str) and _GROUPED.fullmatch(text := tidy(value)):
+            small, large = text.partition(".")[0], text.replace(".", "")
+            raise ValueFormatError(f"{self.expected}; write {small} or {large}, as a point may separate thousands")
         try:
             number = self._measured(value) if isinstance(value, str) else value
             if isinstance(number, int | float | Decimal) and not isinstance(number, bool):

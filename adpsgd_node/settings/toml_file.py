@@ -24,9 +24,14 @@ def read_toml(path: Path) -> dict[str, Any]:
     except ValueError as error:
         raise ConfigError(f"{path} cannot be read as a configuration file: {error}") from None
     try:
-        return tomllib.loads(text)
+        return tomllib.loads(text, parse_float=_float_or_text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise ConfigError(f"{path} is not valid TOML: {error}; {_advice(text, str(error))}") from None
+
+
+def _float_or_text(written: str) -> float | str:
+    """Keep `10.000` as it is written, which a setting for a whole number refuses as ambiguous."""
+    return written if written.endswith(".000") else float(written)
 
 
 def _advice(text: str, problem: str) -> str:

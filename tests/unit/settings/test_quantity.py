@@ -46,6 +46,7 @@ def test_numbers_of_toml_and_python_need_no_text() -> None:
         (int, "10s", "it = '10s': expected a whole number, such as 200000, 200k, 1.5M or 2e5"),
         (int, "1m", "a whole number, such as"),  # minutes?
         (int, "1,000", "a whole number, such as"),  # one or a thousand?
+        (int, "10.000", "write 10 or 10000"),
         (int, "1.0001k", "a whole number, such as"),
         (int, "1e999999999", "a whole number, such as"),
         (int, float("nan"), "a whole number"),
