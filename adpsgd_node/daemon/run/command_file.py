@@ -19,7 +19,7 @@ from adpsgd_node.system.file_sync import write_atomically
 from adpsgd_node.text import shell_join
 
 COMMAND_FILE = "command.txt"
-"""File in the output folder with two lines: the node's working directory, and the command that starts it again."""
+"""File in the output folder with two commands: `cd` to the node's working directory, and the one that starts it."""
 MAX_COMMAND_BYTES = 1 << 20
 
 
@@ -32,7 +32,7 @@ def store_command(output: Path, command: StartCommand) -> str:
     with contextlib.suppress(OSError):  # the file is a convenience: the log has the command, too
         (output / COMMAND_FILE).unlink(missing_ok=True)
         if shown:
-            (output / COMMAND_FILE).write_bytes(os.fsencode(f"{os.getcwd()}\n{shown}\n"))
+            (output / COMMAND_FILE).write_bytes(os.fsencode(f"{_change_to(os.getcwd())} || exit\n{shown}\n"))
     return shown
 
 
@@ -41,9 +41,15 @@ def stored_command(output: Path) -> str:
     try:
         # A file that is cut short lacks its last line end, and may hold another command.
         directory, command, _ = os.fsdecode(read_small(output / COMMAND_FILE, MAX_COMMAND_BYTES)).rsplit("\n", 2)
-        return command if directory == os.getcwd() or not command else f"{shell_join(['cd', directory])} && {command}"
+        # Version 0.9.0 has stored the path itself.
+        change = _change_to(directory) if os.path.isabs(directory) else directory.removesuffix(" || exit")
+        return command if change == _change_to(os.getcwd()) or not command else f"{change} && {command}"
     except (OSError, CheckpointError, ValueError):
         return ""
+
+
+def _change_to(directory: str) -> str:
+    return shell_join(["cd", directory])
 
 
 def _store_privately(output: Path, command: str) -> Path:
@@ -55,5 +61,5 @@ def _store_privately(output: Path, command: str) -> Path:
     with write_atomically(path) as file:
         with contextlib.suppress(PermissionError):  # a mounted bucket or a FAT disk has no modes
             os.fchmod(file.fileno(), 0o600)
-        file.write(os.fsencode(f"{shell_join(['cd', os.getcwd()])} || exit\nexec env {command}\n"))
+        file.write(os.fsencode(f"{_change_to(os.getcwd())} || exit\nexec env {command}\n"))
     return path

@@ -52,6 +52,15 @@ def test_a_command_without_arguments_is_shown_as_it_is(project: Path) -> None:
     assert os.listdir() == ["out"]
 
 
+def test_a_shell_runs_the_file_from_any_folder_whatever_the_folders_name(project: Path, monkeypatch) -> None:
+    (folder := project / "it's $(two) words").mkdir()
+    monkeypatch.chdir(folder)
+    store_command(folder, StartCommand("pwd", "pwd"))
+    assert subprocess.check_output(["sh", folder / "command.txt"], cwd="/", text=True) == f"{folder}\n"
+    monkeypatch.chdir("/")
+    assert subprocess.check_output(["sh", "-c", stored_command(folder)], text=True) == f"{folder}\n"
+
+
 def test_arguments_that_cannot_be_stored_privately_are_not_stored() -> None:
     Path(PRIVATE_FOLDER).touch()
     assert stored(Path("out")) == stored_command(Path("out")) == "sh <arguments>"
