@@ -39,6 +39,7 @@ from adpsgd_node.resume.files.file_watch import WATCHED, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.library_names import lacking_behind
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.system.unseeded_generators import UNSEEDED
 
 SEEDED = ("random", "numpy.random", "torch")
 """The modules that have a global random generator."""
@@ -95,6 +96,7 @@ def _watch_imports(run: str, *, patches: bool) -> None:
     def imported(module: ModuleType) -> None:
         if module.__name__ in SEEDED:
             seed_first(module, run)
+            UNSEEDED.watch(module, run)
         if module.__name__ in patched:
             patch_library(module, run)
 

@@ -33,6 +33,11 @@ class Patch(enum.Enum):
         "`Pickler.dump` and `Pickler.save` of datasets, and `nestedglobals` of dill",
         "hash the original code, so that datasets finds the cache of plain Python",
     )
+    UNSEEDED = (
+        Scope.AUTO,
+        "`Random.__init__` of Python, and `randbits` of numpy",
+        "give a seed from the run to a generator that the project creates without one",
+    )
     OPTIMIZERS = Scope.AUTO, "`Optimizer.__init__` and `add_param_group`", "find the script's optimizers"
     BACKWARD = Scope.AUTO, "`torch.autograd.backward`", "join at the first backward pass, and read the loss"
     GRAD_SCALER = Scope.AUTO, "`GradScaler.scale` and `GradScaler.update`", "report the loss without the scale"

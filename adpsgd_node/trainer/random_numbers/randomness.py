@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from adpsgd_node.system.unseeded_generators import UNSEEDED
 from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
 
@@ -64,10 +65,11 @@ def own_seed(*parts: str | int) -> int:
 
 
 def seed_all(seed: int) -> None:
-    """Seed Python, numpy, and torch on all devices."""
+    """Seed Python, numpy, torch on all devices, and the generators that the script has created without a seed."""
     random.seed(seed)
     np.random.seed(seed)
     torch.manual_seed(seed)
+    UNSEEDED.seed_all(seed)
 
 
 def seed_host(seed: int) -> None:
