@@ -56,6 +56,8 @@ class Controller:
         """k, as `part` has last set it."""
         self.has_exchanged = False
         self._own, self._progress = own, progress
+        self.part_at_work = 1.0
+        """The part of m that has begun to train. The gain allows for the rest, but a speed-up must not count it."""
         self._activity, self._participants = Activity(), Participants(own)
         # Ten exchanges are a long time for a slow node, and its old gradients do the most harm early in the run.
         self._speed, self._own_speed = MeanSpeed(), MeanSpeed(first_steps=DOUBLING_STEPS)
@@ -83,6 +85,7 @@ class Controller:
         self._reference_batch, self._counted_at = reference_batch, now
         self._participants.update(now, map(self._progress.of, holders), reference_batch, divides=divides)
         self._nodes, machines = self._participants.count(now)
+        self.part_at_work = self._participants.machines_at_work(now) / machines
         self._counted = self._nodes if self._nodes > 1 else max(1, len(holders))
         self._speed.measure(machines / self._counted, self._step)
         self._own_speed.measure(self._participants.own_speed(now), self._step)

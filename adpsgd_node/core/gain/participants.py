@@ -87,6 +87,7 @@ class Participants:
         """This node's step when it first heard that a member averages."""
         self._idle: set[NodeId] = set()
         """The members that average, but have hardly begun to step. They only dilute the steps of the others."""
+        self._without_step: set[NodeId] = set()
 
     def update(
         self, now: float, entries: Iterable[ProgressEntry], reference_batch: int = 0, *, divides: bool = False
@@ -104,16 +105,23 @@ class Participants:
         self._first_heard = {node: self._first_heard.get(node, step) for node in heard}
         awaited = {node for node, heard_at in self._first_heard.items() if step >= heard_at + LATELY_INTERVALS}
         self._idle = {entry.node for entry in entries if entry.node in awaited and entry.steps < LATELY_INTERVALS}
+        self._without_step = {entry.node for entry in entries if not entry.steps}
         self._batches = {entry.node: batch_part(entry, reference_batch) for entry in entries}
         self._steps.update(now, entries)
         self._exchanges.update(now, entries)
 
     def count(self, now: float) -> tuple[int, float]:
         """Return n and m. If this node averages with no other, n is 1, and m is that of all members."""
+        count, nodes = self._counted(now)
+        return count, self._machines(nodes, now)
+
+    def machines_at_work(self, now: float) -> float:
+        """Return m without the nodes that have yet to make a step."""
+        return self._machines(set(self._counted(now)[1]) - self._without_step, now)
+
+    def _counted(self, now: float) -> tuple[int, Iterable[NodeId]]:
         nodes = [node for node in self._batches if self._takes_part(node, now)]
-        if self._own not in nodes or len(nodes) == 1:
-            return 1, self._machines(self._batches, now)
-        return len(nodes), self._machines(nodes, now)
+        return (1, self._batches) if self._own not in nodes or len(nodes) == 1 else (len(nodes), nodes)
 
     def own_steps_per_s(self, now: float) -> float:
         """Return this node's steps in a second; 0 if that is not known."""

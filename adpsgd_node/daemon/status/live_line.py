@@ -40,21 +40,23 @@ class LiveLine:
         self._node = node
         self._report = report
         self._output = output
-        self._shown: tuple[Phase, int] | None = None
-        """The phase and the step that the line shows."""
+        self._shown: tuple[Phase, int, float] | None = None
+        """The phase, the step and the time of the script's catching up, when the line was drawn."""
         self._sent_before = 0
         """The bytes that the script's earlier trainings have sent."""
         self._began: float | None = None
         """Loop time at which this node began to train."""
 
     def update(self, now: float, swim: Swim) -> None:
-        """Draw the line if a step was made or the phase has changed; a script that waits for input makes no steps."""
+        """Draw the line if the script has come further, or the phase has changed. A prompt for input must stay."""
         phase, step = self._node.phase, self._node.training.progress()[0]
         if phase is Phase.TRAINING and self._began is None:
             self._began = now
             self._sent_before = 0 if self._node.number == FIRST else self._node.upload_limit.sent_bytes
-        if self._shown != (phase, step):
-            stepped, self._shown = self._shown is not None and self._shown[1] != step, (phase, step)
+        model_buffer = self._node.training.model_buffer
+        state = phase, step, 0.0 if model_buffer is None else model_buffer.header.no_op_s
+        if self._shown != state:
+            stepped, self._shown = self._shown is not None and self._shown[1:] != state[1:], state
             text = self._progress(now, swim) if phase is Phase.TRAINING else _WITHOUT_STEPS[phase]
             if text and self._node.number != FIRST:
                 text = f"Training {self._node.number}: {text}"

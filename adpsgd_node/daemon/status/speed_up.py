@@ -170,6 +170,7 @@ class SpeedUp:
             return ""
         subject = "While this node trained, the run" if self._is_late else "The run"
         fact = f"{subject} was about {speed_up:.1f} times as fast as the script alone on one machine"
+        fact += ", by this node's estimate"
         if speed_up >= SLOWER or self._reported_slower:
             return f"{fact}."
         if self._makes_all_steps:
@@ -188,7 +189,8 @@ class SpeedUp:
     def _in_steps(self) -> float:
         """The speed-up over the fastest node. A run without extra samples counts each in full, whatever its gain."""
         node = self._node
-        return node.gain().machines * (node.run_store.weight if node.run_progress().totals().extra else 1.0)
+        machines = max(1.0, node.gain().machines * node.session.gain_meter.controller.part_at_work)
+        return machines * (node.run_store.weight if node.run_progress().totals().extra else 1.0)
 
     def _watch(self, now: float, step: int) -> None:
         """Warn once if several machines are slower than one, and once if machines of about equal speed save little."""

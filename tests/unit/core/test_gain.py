@@ -90,6 +90,13 @@ def test_machines_are_counted_in_units_of_the_fastest() -> None:
     assert counted(20, steps={A: 2, B: 8, C: 4}, exchanges_until={A: 20, B: 20, C: 20}) == (3, 1.75)
 
 
+def test_a_machine_is_not_at_work_before_its_first_step() -> None:
+    participants = Participants(A)
+    for now in range(1, 3):
+        participants.update(now, [ProgressEntry(A, now, 0, 0, now), ProgressEntry(B, 0, 0, 0, now)])
+    assert (participants.count(2), participants.machines_at_work(2)) == ((2, 2), 1)
+
+
 @pytest.mark.parametrize(("own_steps", "own_batch", "speed"), [(2, 32, 0.25), (8, 32, 1), (16, 32, 1), (8, 8, 1)])
 def test_a_nodes_own_speed_is_that_of_its_steps_beside_the_fastest_nodes(own_steps, own_batch, speed) -> None:
     participants = Participants(A)

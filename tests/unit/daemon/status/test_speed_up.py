@@ -131,7 +131,10 @@ def test_the_whole_run_includes_validation_and_the_final_averaging() -> None:
     training.finish(10)
     assert training.speed_up.whole_run == pytest.approx((70 * 1.8 + 20) / 100)
     assert training.speed_up.present == training.speed_up.whole_run, "a node that stays shows that to Prometheus"
-    assert training.speed_up.summary() == "The run was about 1.5 times as fast as the script alone on one machine."
+    assert (
+        training.speed_up.summary()
+        == "The run was about 1.5 times as fast as the script alone on one machine, by this node's estimate."
+    )
 
 
 def test_steps_that_change_nothing_and_a_wait_in_finish_count_only_as_time() -> None:
@@ -153,7 +156,10 @@ def test_a_stopped_run_does_not_blame_the_final_agreement() -> None:
     training = Training(Gain(factor=1.0, nodes=2, machines=1.0), Cost())
     training.go_on(30)
     training.header.no_op_s += 3
-    assert training.speed_up.summary() == "The run was about 0.9 times as fast as the script alone on one machine."
+    assert (
+        training.speed_up.summary()
+        == "The run was about 0.9 times as fast as the script alone on one machine, by this node's estimate."
+    )
 
 
 @pytest.mark.parametrize(
