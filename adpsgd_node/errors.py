@@ -7,6 +7,7 @@
     |   +-- RunMismatchError   the seed belongs to another run, or speaks another protocol version
     |   +-- SchemaMismatchError  the run trains another model
     |       +-- DataMismatchError  the run trains on other samples or labels
+    |           +-- ExperimentMismatchError  the run's script has other code or arguments
     +-- BindError              an address could not be bound
     +-- TrainerError           the user's script: not found, never joined, raised, restarted too often
     +-- PoisonedError          this node's own parameters or loss contain NaN or infinity
@@ -16,7 +17,8 @@
     +-- PeerLostError          a node that the algorithm cannot run without was lost; the parameters are kept
     +-- ModelMissingError      the run was trained before, but no live node has its model
     +-- RunFinishedError       the run is finished, and another script than this one finished it
-    |   +-- NothingLeftError   the run is finished, and this same script finished it: no failure
+    |   +-- NothingLeftError   the run is finished, and this same script finished it
+    |       +-- NothingTrainedError  and the user has not allowed that
     +-- DisagreementError      at the end of the run this node's model differs from the others'; it is written
     +-- ModelBufferError       a model buffer or its layout does not fit the model
     +-- CheckpointError        a checkpoint could not be written, or an existing one cannot be used
@@ -49,6 +51,7 @@ __all__ = [
     "DeadlineError",
     "DeviceError",
     "DisagreementError",
+    "ExperimentMismatchError",
     "ExportError",
     "HandshakeError",
     "ImpersonationError",
@@ -59,6 +62,7 @@ __all__ = [
     "NameInUseError",
     "NoSuchNodeError",
     "NothingLeftError",
+    "NothingTrainedError",
     "OversizeError",
     "PeerLostError",
     "PoisonedError",
@@ -106,6 +110,10 @@ class SchemaMismatchError(JoinError):
 
 class DataMismatchError(SchemaMismatchError):
     """The script's training data differs from the run's. The script has made no step, and the model is unchanged."""
+
+
+class ExperimentMismatchError(DataMismatchError):
+    """A new node's code or arguments differ from the run's. The script has made no step, and the model is unchanged."""
 
 
 class PoisonedError(AdpsgdError):
@@ -165,9 +173,19 @@ class RunFinishedError(AdpsgdError):
 
 
 class NothingLeftError(RunFinishedError):
-    """The script that finished the run was started again: there is nothing to do, which is not a failure."""
+    """The script that finished the run was started again. With `--allow-finished`, that is not a failure."""
 
     exit_code = 0
+
+
+NOTHING_TRAINED = "nothing was trained, because the run"
+"""Begins the message of `NothingTrainedError`, after which the user has no cause to fix."""
+
+
+class NothingTrainedError(NothingLeftError):
+    """The same without that option. The user may have changed data or variables, and expect a new model."""
+
+    exit_code = 16
 
 
 class DisagreementError(AdpsgdError):

@@ -46,7 +46,14 @@ class Run:
 
     def words(self, number: int) -> list[str]:
         seeds = [f"--seeds={self._addresses[0]}"] * number
-        return ["--auto", *seeds, SCRIPT, str(steps_file(self.folder, number)), *self._arguments]
+        return [
+            "--auto",
+            "--allow-different=all",
+            *seeds,
+            SCRIPT,
+            str(steps_file(self.folder, number)),
+            *self._arguments,
+        ]
 
     def start(self, number: int) -> BenchmarkNode:
         steps_file(self.folder, number).unlink(missing_ok=True)

@@ -133,6 +133,7 @@ class DaemonNode:
                 checkpointing=self.checkpointing,
                 gain=self.gain,
                 key_file=config.network.key_file,
+                allows_finished=config.target.allow_finished or config.target.stay,
             ),
         )
         self.limiter = ProcessorLimiter(
@@ -587,6 +588,7 @@ class DaemonNode:
             final_digests=training.final_digests,
             data_sums=training.data.of_run,
             setup=training.setup,
+            without_seeds=not self.config.network.seeds,
             frozen=training.frozen,
             folder=self.checkpointing.trainer_folder,
             best=self.session.best_models.path,

@@ -290,8 +290,8 @@ class _JoinAttempt:
         self._own_daemon.stop()
         is_interactive = hasattr(sys, "ps1")
         if isinstance(error, NothingLeftError) and not is_interactive:
-            print(error, file=sys.stderr)  # not a failure: an earlier run of this script has finished the training
-            raise SystemExit(0) from None
+            print(error, file=sys.stderr)  # no traceback: an earlier run of this script has finished the training
+            raise SystemExit(error.exit_code) from None
         if isinstance(error, DaemonLostError) and self._own_daemon.refused_its_options:
             raise ConfigError(
                 "one of the options given to join() is wrong: the line above that begins with `adpsgd-node:` says why"
@@ -415,8 +415,6 @@ def _wait_to_start(
     ready = replace(options, port=port, rest=frozen.encoded(), compared=frozen.comparison.at_start())
     connection.link.send(replace(ready, samples=frozen.samples()))
     go = connection.link.receive(Go, None)
-    if go.donor and connection.attached.agrees_on_epochs and is_unchanged():
-        replica.keep_initial_values()
     replica.bind(from_live=resumed or go.adopted)
     return go
 

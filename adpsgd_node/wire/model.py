@@ -158,6 +158,8 @@ class OfferResponse:
     """Describes the run's training data, if the answering node has the model."""
     setup: Annotated[Setup, form(Setup, DETAIL)] = NO_SETUP
     """The settings with which the answering node makes a later training of its script."""
+    without_seeds: bool = False
+    """Whether the answering node was started without seeds. Its script then defines the experiment."""
 
 
 _REQUEST = form(OfferRequest)

@@ -113,6 +113,7 @@ class Trial:
             return [sys.executable, *script]
         network = [f"--name=n{number}", f"--listen={addresses[number]}", f"--seeds={','.join(addresses)}"]
         options = [*network, f"--http={http}", f"--run={self.name}", "--auto", f"--epochs={self.task.epochs}"]
+        options += ["--allow-different=step-s"]
         if self.machines.exchange_steps:
             options += self._link_options()
         return [sys.executable, "-m", "adpsgd_cli", "up", *options, *script]

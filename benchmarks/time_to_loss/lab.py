@@ -117,7 +117,7 @@ class Lab:
             return [[sys.executable, *script]]
         if system == OURS:
             node = [f"--name=host{host}", f"--listen={own}:{PORT}", f"--key-file={KEY_FILE}", "--auto", "--epochs=1"]
-            node += [f"--seeds={first}"] if host else []
+            node += [f"--seeds={first}", "--allow-different=all"] if host else []
             if SCENARIOS[self._job.scenario].exchange_steps:
                 # The link is scaled down with the model, but its packets are not, so a probe can wait for seconds.
                 node += ["--membership=wan"]

@@ -159,7 +159,8 @@ class _Child:
         self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module; no shell
             self._command.arguments,
             stdin=self._stdin,
-            env=self._command.environment,
+            # The other nodes may have finished the run while this one was down.
+            env={**self._command.environment, **({"ADPSGD_ALLOW_FINISHED": "true"} if self._restarts else {})},
             start_new_session=True,  # Ctrl-C then reaches the node only through this process, once
         )
 

@@ -60,7 +60,7 @@ async def test_a_mended_script_saves_the_model_of_the_finished_run_and_is_then_n
     assert (folder / "epoch_0.pt").read_bytes() == first_epoch
 
     (folder / "config.json").write_text('{"rate": 0.02}')
-    assert "(config.json), but nothing was trained" in (text := await up(0))
+    assert "(config.json), but nothing was trained" in (text := await up(16))
     assert "script started" not in text
 
 

@@ -162,7 +162,7 @@ async def keeping_machine(nodes: Nodes, *options: str) -> tuple[Machine, Tensors
     ],
 )
 async def test_a_finished_run_keeps_its_model(nodes: Nodes, damage: str, shard_size: str) -> None:
-    machine, best = await keeping_machine(nodes, f"--max-shard-size={shard_size}")
+    machine, best = await keeping_machine(nodes, f"--max-shard-size={shard_size}", "--allow-finished")
     node = machine.up()
     assert await node.ended() == 0, node.text()
     assert (len(files_of(machine.output / "model.safetensors")) > 1) == (shard_size != "0")

@@ -115,9 +115,9 @@ async def test_a_finished_run_is_trained_longer_but_never_again(nodes: Nodes) ->
     first, was = samples_of(folder), (folder / "model.safetensors").read_bytes()
     assert first >= 2400
 
-    for options in (("--epochs=3",), ("--epochs=1",), ()):
+    for options, code in ((["--epochs=3"], 16), (["--epochs=1"], 16), ([], 16), (["--allow-finished"], 0)):
         again = start(nodes, "a", *options)
-        assert await again.ended() == 0
+        assert await again.ended() == code
         model = folder / "model.safetensors"
         assert f"finished: its final model is {model} (trained on {first} samples)" in again.text()
         assert "script started" not in again.text()

@@ -218,8 +218,10 @@ def test_each_end_with_a_model_names_the_model_and_a_command(node) -> None:
     check(0, CONTINUE)
     node.start(stay=True).do(signals(signal.SIGTERM), "FINISHED")
     check(0, LONGER)
-    node.start()  # nothing is left to train
+    node.start(allow_finished=True)  # nothing is left to train
     check(0, LONGER)
+    node.start()
+    check(16, LONGER)
     node.start(train, "--other")
     check(16, FIX)
     node.start(samples=2 * BATCH * STEPS)

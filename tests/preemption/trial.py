@@ -236,7 +236,7 @@ class Trial:
         runtime, logs = self._nodes.runtime / name, self._nodes.folder / name
         runtime.mkdir()
         logs.mkdir()
-        words = [HOST, machine.host, str(machine.volume), "up", "--auto", "--key-file=run.key"]
+        words = [HOST, machine.host, str(machine.volume), "up", "--auto", "--allow-finished", "--key-file=run.key"]
         words += [f"--listen={machine.address}", f"--seeds={','.join(seeds)}"]
         words += [*OPTIONS, *self._plan.options, "train.py"]
         variables = {"XDG_RUNTIME_DIR": str(runtime), SOCKET_VARIABLE: str(runtime / "notes")}

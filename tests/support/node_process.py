@@ -235,6 +235,7 @@ class Nodes:
         }
         if "PYTHONPATH" not in (environment or {}):  # earlier releases do not know this option
             defaults["max-slowdown"] = "100"  # exchange even when other tests keep all processors busy
+            defaults["allow-different"] = "all"  # many scripts of tests get the name or folder of their node
         given = {option.partition("=")[0].removeprefix("--") for option in options}
         flags = [f"--{key}={value}" for key, value in defaults.items() if key not in given]
         flags += [f"--seeds={','.join(seeds)}"] if seeds else []

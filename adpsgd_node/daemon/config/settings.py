@@ -381,6 +381,9 @@ class TargetConfig:
     finish_timeout_s: Seconds = 60.0
     """Seconds to wait after the run's last step while the models come no closer to each other; then each node writes
     its own model, and reports that they differ. A node waits up to an hour for peers that are inside `node.busy`."""
+    allow_finished: bool = False
+    """End with exit code 0, and not 16, if the same command has finished the run before, so that nothing is trained.
+    This is for launchers that repeat their command. `--stay` implies it."""
     stay: bool = False
     """After the script has succeeded, keep serving status, metrics and the model until you stop the node."""
 
@@ -431,6 +434,9 @@ class TrainerConfig:
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""
+    allow_different: tuple[str, ...] = ()
+    """The script's options and modules in which this node may differ from the first one, such as `data-dir,train.py`,
+    or `all`. Otherwise, a new node under `--auto` is refused. A join token carries those of the first node."""
     allow_other_data: bool = False
     """Let this node train although its samples or labels differ from the run's, as when each node has its own part of
     the data. Otherwise, a node under `--auto` is refused, and a script that calls `join` gets a warning."""

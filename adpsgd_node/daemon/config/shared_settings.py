@@ -16,6 +16,7 @@ SHARED = frozenset(
         "without_loader",
         "compute_calls",
         "thaw",
+        "allow_different",
         "adascale",
         "divide",
         "agree_on_epochs",

@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from adpsgd_node.config import runtime_dir
-from adpsgd_node.errors import AdpsgdError
+from adpsgd_node.errors import NOTHING_TRAINED, AdpsgdError
 from adpsgd_node.settings.address import MAX_SOCKET_PATH_BYTES
 from adpsgd_node.system.file_lock import is_locked
 from adpsgd_node.system.file_sync import write_atomically
@@ -96,7 +96,7 @@ class ExitNote:
     @property
     def failed(self) -> bool:
         """Whether an error of the node or of its script has ended the node."""
-        return self.exit_code not in (0, KILLED) and not self.was_stopped
+        return self.exit_code not in (0, KILLED) and not (self.was_stopped or self.why.startswith(NOTHING_TRAINED))
 
     @property
     def names_command(self) -> bool:

@@ -21,6 +21,7 @@ from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.hosting.agreeing import agree
+from adpsgd_node.daemon.hosting.code_check import check_code
 from adpsgd_node.daemon.hosting.data_check import DataCheck
 from adpsgd_node.daemon.hosting.kept_result import KeptResult
 from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
@@ -281,6 +282,7 @@ class TrainerHost:
         node.enter(Phase.INITIALIZING)
         try:
             origin = await node.session.adopter.find_initial_parameters(model_buffer)
+            await self._check_code(origin)
             await self._data_check.took_model(origin)
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
@@ -315,6 +317,15 @@ class TrainerHost:
         restore = await self._trainer_part(model_buffer)
         go = Go(adopted=origin.replaces_parameters, donor=donor, restore=restore, frozen=frozen)
         return await self._wait_for_nodes(go, model_buffer)
+
+    async def _check_code(self, origin: Origin) -> None:
+        """Raise `ExperimentMismatchError` if an unchanged script on a new node differs from the run's."""
+        node, attached = self._node, self._attached
+        if attached is None or not (attached.unchanged and attached.code) or origin.checkpoint is not None:
+            return
+        if code := await in_thread(partial(self.experiment.of_new_node, attached)):
+            node.training.code = code
+            await check_code(node, origin)
 
     def _count_from(self, origin: Origin) -> None:
         """Begin to train with the run's counters that belong to this node's first parameters."""

@@ -102,6 +102,7 @@ class OfferedModel:
     data_sums: DataSums = NO_SUMS
     """Describes the run's training data, with which a joining node compares its own."""
     setup: Setup = NO_SETUP
+    without_seeds: bool = False
     held: bool = False
     """Whether the model must not reach other nodes for now, as while a joining node's loss is being checked."""
 
@@ -206,6 +207,7 @@ class Donor:
             handover=handover,
             data_sums=offered.data_sums if offered.has_model and refusal is None else NO_SUMS,
             setup=offered.setup,
+            without_seeds=offered.without_seeds,
         )
         return encode_offer_response(response)
 

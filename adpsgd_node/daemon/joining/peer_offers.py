@@ -68,6 +68,8 @@ class PeerOffers:
     """Compares this node's training data with the run's."""
     check_setup: Callable[[Setup], None] = lambda _: None
     """Raises `SchemaMismatchError` if this node cannot share a later training with a peer that has these settings."""
+    without_seeds: set[NodeId] = field(default_factory=set)
+    """The peers that have answered that they were started without seeds."""
 
     async def ask(self, members: Sequence[Member], layout: Layout) -> tuple[list[Offer], list[NodeId]]:
         """Ask the members for offers; return the offers, and the members that were asked and gave no usable answer.
@@ -127,6 +129,8 @@ class PeerOffers:
         if response is None:
             return None  # membership finds out whether the peer is dead; it is asked again
         self._check(response, layout)
+        if response.without_seeds:
+            self.without_seeds.add(response.source)
         if (
             response.has_model
             and own_digests is not None

@@ -97,7 +97,7 @@ class Conclusion:
             )
             if not node.run_store.is_finished:
                 return 0
-            return await self._keep_finished(node.run_store.finished_error(node.script))
+            return await self._keep_finished(node.run_store.finished_error(node.script, has_run_script=True))
         if node.dropped_model_reason:
             raise poisoned_error(node.dropped_model_reason, node.training.diverged_gain)
         trained = node.training.has_model if ended is None else ended.succeeded
@@ -120,9 +120,6 @@ class Conclusion:
             # the run goes on: leaving shares and saves the work done here
             self._stop.request(0.0, "the script has ended")
             await self._leave()
-        if is_in_place and node.run_store.ended_early and node.training.loss_non_finite_since:
-            self.why = "the script has left its loop with a loss that is not finite, so the run is unfinished"
-            return TrainerError.exit_code
         return 0 if is_in_place else self._stop.exit_code or self._end_without_model()
 
     async def _linger(self) -> None:
@@ -197,7 +194,7 @@ class Conclusion:
         await self.drain.run()
 
     async def _keep_finished(self, verdict: RunFinishedError) -> int:
-        """Leave a finished run unchanged. Returns 0; raises `verdict` if another script than this one finished it."""
+        """Leave a finished run unchanged. Returns 0; raises `verdict` if that is a failure."""
         if verdict.exit_code:
             raise verdict
         self._log.notice(str(verdict))

@@ -38,7 +38,7 @@ from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.daemon.script.typed_command import TYPED_VARIABLE, command_with
 from adpsgd_node.daemon.script.warning_log import WarningLog
 from adpsgd_node.daemon.status.last_line import MAX_END_LENGTH
-from adpsgd_node.errors import AdpsgdError, ConfigError, RunFinishedError
+from adpsgd_node.errors import AdpsgdError, ConfigError, NothingLeftError, RunFinishedError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.resume.files.aside_file import ASIDE_FOLDER
 from adpsgd_node.resume.files.journal import put_all_back
@@ -128,7 +128,9 @@ class ScriptRunner:
             ),
         )
         store = self._node.run_store
-        is_other_command = store.is_finished and store.finished_error(self._node.script).exit_code != 0
+        is_other_command = store.is_finished and not isinstance(
+            store.finished_error(self._node.script), NothingLeftError
+        )
         store.awaits_reset = is_other_command and bool(join_text())
         self._tasks.start("supervise", self._run_script(self.supervisor))
 

@@ -13,8 +13,9 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import replace
 
-from adpsgd_node.core.joining.project_code import ProjectCode
+from adpsgd_node.core.joining.project_code import CodeDifference, ProjectCode
 from adpsgd_node.core.membership.member import Member
+from adpsgd_node.core.relay import call_address
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.script.identity import script_arguments
@@ -100,6 +101,25 @@ class CodeExchange:
         async with self._searching:  # a disk that hangs must not take all threads
             folder = await in_thread(lambda: folder_code(command))
         return encode_code(replace(folder, packages=own.packages).keyed(self._key, script_arguments(command)))
+
+    async def difference_from(self, peer: Member, transport: Transport) -> CodeDifference:
+        """Ask a peer for its code, and compare this node's with it. Nothing differs from a peer that does not answer.
+
+        transport: also carries calls behind a relay.
+        """
+        own = self.own()[1]
+        if own is None:
+            return CodeDifference()
+        # A peer whose script has not joined yet can only describe its command and the files in its folder.
+        for request in (CodeRequest(run_id=RunId(self._config.run), own=asker) for asker in (own, None)):
+            with contextlib.suppress(TransportError, WireError):
+                data = encode_code_request(request)
+                code = decode_code(
+                    await transport.call(call_address(peer), Method.CODE, data, timeout_s=CALL_TIMEOUT_S)
+                )
+                if code.key_id == own.key_id and (request.own or code.files or code.arguments):
+                    return CodeDifference.between(code, own)
+        return CodeDifference()
 
     async def _fetch(self, peer: Address, own: ProjectCode) -> None:
         request = encode_code_request(CodeRequest(run_id=RunId(self._config.run), own=own))

@@ -87,6 +87,12 @@ class Experiment:
         code = ProjectCode(script=before.code.script, files=source_digests(iter(paths.items()), MAX_FILES))
         return _between(before, script_name(command), code.keyed(self._key, script_arguments(command)))
 
+    def of_new_node(self, attach: Attach) -> bytes:
+        """Return the code that `joined` will return; empty if a script has joined the run in this folder before."""
+        if os.path.exists(self._config.folder / EXPERIMENT_FILE):
+            return b""
+        return encode_imported(_without_outputs(attach, self._written())[0])
+
     def joined(
         self, attach: Attach, command: Sequence[str], *, trained: int, finished: bool, resumes: bool = False
     ) -> tuple[bytes, int]:
@@ -97,11 +103,8 @@ class Experiment:
         trained: the run's samples so far. finished: whether the script trains nothing, as the run is finished.
         resumes: whether the script has loaded a checkpoint that it wrote in this run.
         """
-        code = decode_imported(attach.code)
-        paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
         written = self._written()
-        outputs = paths.keys() - _unwritten(paths, written).keys() - {code.script}
-        code = replace(code, files={name: digest for name, digest in code.files.items() if name not in outputs})
+        code, paths = _without_outputs(attach, written)
         record = ExperimentRecord(
             run_id=self._config.run,
             program=script_name(command),
@@ -178,6 +181,14 @@ class Experiment:
             f"the experiment has changed since this node's previous start ({changes}), but {outcome}. To train a new "
             "model, stop all nodes, and start the first machine with --fresh, which deletes nothing"
         )
+
+
+def _without_outputs(attach: Attach, written: set[str]) -> tuple[ProjectCode, dict[str, str]]:
+    """Return a script's code without the files that the script writes, and the paths of all files by their names."""
+    code = decode_imported(attach.code)
+    paths = dict(zip(sorted(code.files), map(os.fsdecode, attach.code_paths), strict=False))
+    outputs = paths.keys() - _unwritten(paths, written).keys() - {code.script}
+    return replace(code, files={name: digest for name, digest in code.files.items() if name not in outputs}), paths
 
 
 def _unwritten(paths: Mapping[str, str], written: set[str]) -> dict[str, str]:

@@ -49,7 +49,15 @@ from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.gain.publishing import sample_weight
 from adpsgd_node.daemon.joining.adopt import Origin, TrainedElsewhere
 from adpsgd_node.daemon.runtime.task import in_thread
-from adpsgd_node.errors import CheckpointError, ConfigError, NothingLeftError, RunFinishedError, TrainerError
+from adpsgd_node.errors import (
+    NOTHING_TRAINED,
+    CheckpointError,
+    ConfigError,
+    NothingLeftError,
+    NothingTrainedError,
+    RunFinishedError,
+    TrainerError,
+)
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.text import join_names
@@ -79,6 +87,8 @@ class RunContext:
     checkpointing: Checkpointing
     gain: Callable[[], Gain] = Gain
     key_file: Path | None = None
+    allows_finished: bool = False
+    """Whether it is no failure that the same command has finished the run before."""
 
 
 class RunStore:
@@ -449,11 +459,13 @@ class RunStore:
         """Whether the run was reset after this node got its model and files."""
         return self._run.state.generation > self._generation
 
-    def finished_error(self, script: str) -> RunFinishedError:
+    def finished_error(self, script: str, *, has_run_script: bool = False) -> RunFinishedError:
         """Return the error that ends a node because the run is finished.
 
-        `script` is the digest of this node's script and its arguments. The error is `NothingLeftError`, with exit code
-        0, unless another script is known to have finished the run.
+        `script` is the digest of this node's script and its arguments. The error is a `NothingLeftError`, unless
+        another script is known to have finished the run.
+
+        has_run_script: whether this start has run the script to its end, which an earlier start had not reached.
         """
         run, finish = self._context.run_id, self._run.state.finish
         samples = 0 if finish is None else finish.samples
@@ -477,10 +489,15 @@ class RunStore:
                 f"a new model, start the first machine with --fresh, which deletes nothing, or all with another --run. "
                 f"{longer}"
             )
-        return NothingLeftError(
-            f"the run {run!r} is finished: its final model is {model} (trained on {samples} samples). {longer}. To "
+        fact = (
+            f"{run!r} is finished: its final model is {model} (trained on {samples} samples). {longer}. To "
             f"train from scratch, stop all nodes, and start the first machine with --fresh, or after `adpsgd-node runs "
             f"reset {run}`; that deletes nothing"
+        )
+        if self._context.allows_finished or has_run_script:
+            return NothingLeftError(f"the run {fact}")
+        return NothingTrainedError(
+            f"{NOTHING_TRAINED} {fact}. A launcher that repeats its command gets exit code 0 by --allow-finished"
         )
 
     def begin(self, origin: Origin, *, adascale: bool = False, divide: bool = False) -> None:

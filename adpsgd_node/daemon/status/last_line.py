@@ -71,10 +71,10 @@ def _have_same_time(one: Path, other: Path) -> bool:
 def have_left_together(node: DaemonNode) -> bool:
     """Return whether unchanged scripts have ended their training before its planned length, as by early stopping.
 
-    That is no fault, unless the user has given the run a target, the loss is not finite, or a remark names a cause.
+    That is no fault, unless the user has given the run a target, or a remark names a cause.
     """
     model_buffer = node.training.model_buffer
-    has_cause = node.training.loss_non_finite_since or (model_buffer is not None and model_buffer.header.remarks)
+    has_cause = model_buffer is not None and model_buffer.header.remarks
     return node.run_store.ended_early and node.config.trainer.auto and node.run.wanted is None and not has_cause
 
 

@@ -11,6 +11,7 @@ from adpsgd_node.core.joining.setup import values_of
 from adpsgd_node.core.membership.contact import SelfReport
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, Member, Phase
 from adpsgd_node.core.outlier import JUMP, LossWatch
+from adpsgd_node.daemon.hosting.code_check import not_allowed
 from adpsgd_node.daemon.joining.renewal import Renewal
 from adpsgd_node.daemon.membership.membership_io import MembershipIo
 from adpsgd_node.daemon.node import DaemonNode
@@ -92,7 +93,8 @@ class PeerComparison:
         swim = membership.swim
         peers = [peer for peer in membership.peers() if peer.phase is Phase.TRAINING]
         reports = {peer: each.report for peer in peers if (each := swim.contacts.of(peer.id)) and each.report}
-        self._compare(reports, now)
+        if self._node.training.has_model:  # a new node that differs is refused, with a message of its own
+            self._compare(reports, now)
         self._rates.read({peer.name: each for peer, each in reports.items() if not self._is_given_other_rate(each)})
         self._peer_losses = []
         for peer, report in reports.items():
@@ -172,7 +174,7 @@ class PeerComparison:
             ", ".join((*settings, *difference.phrases())),
             frozenset((*settings, *files, *difference.arguments, *difference.packages)),
             is_problem=bool(settings or files),
-            has_other_arguments=bool(difference.arguments),
+            has_other_arguments=bool(not_allowed(difference, self._node.config.trainer.allow_different).command),
         )
 
     def _loss(self, renewal: Renewal) -> str:

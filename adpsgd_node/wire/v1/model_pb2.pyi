@@ -123,7 +123,7 @@ class DataSums(_message.Message):
     def __init__(self, values: _Optional[_Iterable[float]] = ..., size: _Optional[int] = ..., augmented: _Optional[int] = ..., platform: _Optional[int] = ..., resumed: bool = ..., varies: bool = ...) -> None: ...
 
 class OfferResponse(_message.Message):
-    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover", "data_sums", "setup")
+    __slots__ = ("refusal", "source", "has_model", "step", "tensors", "has_checkpoint", "checkpoint_steps", "checkpoint_samples", "run", "compared", "compared_tensors", "trained_samples", "samples", "handover", "data_sums", "setup", "without_seeds")
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_FIELD_NUMBER: _ClassVar[int]
     HAS_MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +140,7 @@ class OfferResponse(_message.Message):
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
     DATA_SUMS_FIELD_NUMBER: _ClassVar[int]
     SETUP_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_SEEDS_FIELD_NUMBER: _ClassVar[int]
     refusal: _membership_pb2.Refusal
     source: _membership_pb2.Member
     has_model: bool
@@ -156,7 +157,8 @@ class OfferResponse(_message.Message):
     handover: Handover
     data_sums: DataSums
     setup: Setup
-    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ..., data_sums: _Optional[_Union[DataSums, _Mapping]] = ..., setup: _Optional[_Union[Setup, _Mapping]] = ...) -> None: ...
+    without_seeds: bool
+    def __init__(self, refusal: _Optional[_Union[_membership_pb2.Refusal, _Mapping]] = ..., source: _Optional[_Union[_membership_pb2.Member, _Mapping]] = ..., has_model: bool = ..., step: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[TensorSpec, _Mapping]]] = ..., has_checkpoint: bool = ..., checkpoint_steps: _Optional[int] = ..., checkpoint_samples: _Optional[int] = ..., run: _Optional[_Union[_membership_pb2.RunState, _Mapping]] = ..., compared: _Optional[bytes] = ..., compared_tensors: _Optional[_Iterable[_Union[TensorDigest, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., samples: _Optional[_Iterable[_Union[TensorSample, _Mapping]]] = ..., handover: _Optional[_Union[Handover, str]] = ..., data_sums: _Optional[_Union[DataSums, _Mapping]] = ..., setup: _Optional[_Union[Setup, _Mapping]] = ..., without_seeds: bool = ...) -> None: ...
 
 class Setup(_message.Message):
     __slots__ = ("own", "first")

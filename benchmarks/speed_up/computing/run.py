@@ -56,9 +56,9 @@ def run_scripts(scripts: list[list[str]], kind: Kind, name: str, folder: Path, b
                 variables = {"MASTER_ADDR": HOST, "MASTER_PORT": str(ports[0]), "WORLD_SIZE": "2", "RANK": str(number)}
                 variables |= {"GLOO_SOCKET_IFNAME": "lo", "LOCAL_RANK": "0"}
             elif kind in WITH_NODES:
-                # README's two commands. The further options only keep apart two nodes that share a machine.
+                # README's two commands. The other options keep apart two nodes on one machine, and allow unequal ones.
                 own = [f"--name={home.name}", f"--listen={HOST}:{ports[number]}", f"--http={HOST}:0"]
-                first = ["--invite", "--auto", f"--run={name}"]
+                first = ["--invite", "--auto", f"--run={name}", "--allow-different=all"]
                 command = [str(bin_folder / "adpsgd-node"), "up", *own, *([] if number else first), *script]
                 if number:
                     wait(lambda: bool(_token(homes[0])), START_LIMIT_S, processes, folder)
