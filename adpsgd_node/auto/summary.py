@@ -105,8 +105,8 @@ class Summary:
             return "not yet known"
         if not samples and size:
             return (
-                "not yet known. If the loop saves the final model, start the nodes with --epochs N, where N is the "
-                "epochs of all stages that this optimizer trains"
+                "not yet known. If the loop saves the final model, start the nodes with --epochs N, --steps N or "
+                "--samples N, where N counts all stages that this optimizer trains"
             )
         if not samples:
             return "not yet known; --steps N gives one"
@@ -126,7 +126,7 @@ class Summary:
 
     def _differences(self) -> str:
         loop = self._loop
-        usual = "steps that other nodes train repeat the last batch and loss; each script "
+        usual = "steps that other nodes train change no weights, and may repeat the last loss; each script "
         return usual + (
             "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
         )

@@ -144,6 +144,8 @@ class UseWatcher(Protocol):
 
     is_in_pause: bool
     """Whether the script has used its model since its last step."""
+    has_common_buffers: bool
+    """Whether the final model has one node's values in the buffers that nodes do not average."""
 
     def ahead_of_use(self) -> None:
         """Note the end of an epoch, after which the script may use its model. All ranks call this."""
@@ -190,7 +192,7 @@ class Loop:
         self.summarize: Callable[[bool], int] | None = None
         """Updates the summary of `--auto`, given whether the loop is over; returns the steps until the next call."""
         self._summary_step = 0
-        self.check = StepCheck(self.steps, self.run, self.nodes, self.driver, host.header)
+        self.check = StepCheck(self.steps, self.run, self.nodes, self.driver, host.header, lambda: self.memory.has_past)
         self.unshared_time = UnsharedTime(host.header)
         self._dry_cost: DryCost | None = None
         self.has_all_iterations = False

@@ -52,13 +52,21 @@ class StepCheck:
     """Checks the steps and passes of one script's loop."""
 
     def __init__(
-        self, steps: Steps, run: Callable[[], Run], nodes: Callable[[], int], driver: LoopDriver, header: Header
+        self,
+        steps: Steps,
+        run: Callable[[], Run],
+        nodes: Callable[[], int],
+        driver: LoopDriver,
+        header: Header,
+        has_past: Callable[[], bool],
     ) -> None:
         """Check the loop whose steps `steps` counts.
 
         run: returns how far the run is.
         nodes: returns the number of nodes that train.
+        has_past: returns whether an earlier start has left data or files.
         """
+        self._has_past = has_past
         self.driver, self.restart = driver, SkippedEpochs()
         self.epoch_before_restart = 0
         """The epoch of the script's last step before a restart, as the node's checkpoint has kept it; else 0."""
@@ -247,7 +255,7 @@ class StepCheck:
         assert this.shape is not None, "a stream has no epochs to skip"
         last = self._run().progress // this.shape.size - 1
         if not self._steps.made:
-            self.restart.replays(range(this.epoch, last + 1), pause_s)
+            self.restart.replays(range(this.epoch, last + 1), pause_s, has_past=self._has_past())
         elif not self.has_all_iterations:  # else the epoch is dry, as any step is that other nodes have trained
             self._behind += 1
             if self._behind == BEHIND_EPOCHS:

@@ -476,7 +476,9 @@ class PlainDriver(EpochDriver):
         has_begun = self._position.steps or self._has_left_epochs
         if this.after_end and this.shape is not None and not (has_begun or loop.is_leaving):
             # In a finished run, no step reports the replay.
-            loop.check.restart.replays(range(this.epoch, loop.run().progress // this.shape.size), 0)
+            loop.check.restart.replays(
+                range(this.epoch, loop.run().progress // this.shape.size), 0, has_past=loop.memory.has_past
+            )
 
     def pass_ended(self) -> None:
         if self._leaving is not None and self._rounds is not None and self.in_trainer():

@@ -352,8 +352,8 @@ class RoundLeaving:
         chain.stage, chain.has_left = _Stage.LEAVING, True
         if not loop.rank.index:
             inform(
-                f"the script goes straight to its step {stored['position']}, which the run has passed, without the "
-                "validation, saving and logging before it"
+                f"the script skips its first {stored['position']} steps without their validation, saving and logging. "
+                "It replays any later ones that the run has trained"
             )
         place = PassPlace(*stored["place"]) if "place" in stored else None
         epoch, in_pass = (place.epoch, place.in_pass) if place else (-1, 0)

@@ -189,7 +189,8 @@ class SavedModels:
         # The best score is not followed after the last step, when a numbered file may have taken this one's place.
         later = {series_of(save.path) for save in self._saves() if save.step is None and save not in saves}
         is_known = len(saves) == 1 and series_of(saves[0].path) not in later
-        best = f"the script's best model, {saves[0].path}," if is_known else "the script's best model"
+        best = "the script's best model" if self._keeps_best() else "the script's saved model"
+        best += f", {saves[0].path}," if is_known else ""
         if other := self._epochs.saved_differently:
             inform(f"{best} differs from that on {other}: compare their validation results. {where}")
         elif all(save.key for save in saves):

@@ -39,7 +39,8 @@ from adpsgd_node.source.loop_names import LoopNames
 from adpsgd_node.source.places import set_local
 from adpsgd_node.source.syntax import SOURCES
 
-TRACKERS = ("torch.utils.tensorboard", "tensorboardX", "wandb", "mlflow", "comet_ml", "neptune", "clearml", "visdom")
+FILE_TRACKERS = ("torch.utils.tensorboard", "tensorboardX")
+TRACKERS = (*FILE_TRACKERS, "wandb", "mlflow", "comet_ml", "neptune", "clearml", "visdom")
 UNREAD = (
     *TRACKERS,
     *("logging", "loguru", "tqdm", "rich", "matplotlib", "tensorboard", "csv", "_csv", "tempfile", "typing", "_abc"),

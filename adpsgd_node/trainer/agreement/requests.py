@@ -210,8 +210,8 @@ class Requests:
         else:
             self._spacing.widen()
             self._explain(
-                f"an agreement takes about {budget.cost_s:.2g} s besides the wait for other nodes, and may take only "
-                f"{SHARE:.0%} of the training before it, which is {budget.income_s:.2g} s"
+                f"an agreement takes about {budget.cost_s:.2g} s besides the wait for other nodes, and all together "
+                f"may take only {SHARE:.0%} of the time for which the script has trained in this start"
             )
         return None
 

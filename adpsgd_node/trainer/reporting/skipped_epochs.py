@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from adpsgd_node.resume.epochs.view import TRACKERS
+from adpsgd_node.resume.epochs.view import FILE_TRACKERS, TRACKERS
 from adpsgd_node.trainer.reporting.warning import inform
 
 LONG_S = 30.0
@@ -27,8 +27,11 @@ class SkippedEpochs:
         if left:
             inform(f"{_skips(left, 0)}, without their validation, saving and logging")
 
-    def replays(self, epochs: range, pause_s: float) -> None:
-        """Note that the script replays the first of these trained epochs. pause_s: its time for one; 0 if not known."""
+    def replays(self, epochs: range, pause_s: float, *, has_past: bool) -> None:
+        """Note that the script replays the first of these trained epochs.
+
+        pause_s: its time for one; 0 if not known. has_past: whether the node undoes what the replay writes to files.
+        """
         if self._left and epochs.start < self._left.start:
             epochs = range(epochs.start, self._left.start)
         seconds = len(epochs) * pause_s
@@ -36,7 +39,8 @@ class SkippedEpochs:
             self._has_reported, why = True, self._obstacle and f", as {self._obstacle}"
             inform(f"{_skips(epochs, seconds)}. It replays their other work{why}")
         effects = [f"takes about {_duration(seconds)}"] * (seconds > LONG_S)
-        effects += [f"may send false values for these epochs to {name}" for name in TRACKERS if name in sys.modules][:1]
+        trackers = [name for name in TRACKERS if name in sys.modules and not (has_past and name in FILE_TRACKERS)]
+        effects += [f"may send false values for these epochs to {name}" for name in trackers[:1]]
         if epochs and effects and not self._has_advised:
             self._has_advised = True
             inform(f"the replay validates, saves and logs again, which {', and '.join(effects)}. {SKIP_LINES}")

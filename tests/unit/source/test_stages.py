@@ -79,7 +79,7 @@ def test_stages_without_a_target_get_the_advice_to_give_all_their_epochs(counted
     source = "def fit():\n    for epoch in range(3):\n        for batch in loader: train()\n"
     source += "        note(script.header.step)\n" + "fit()\n" * calls
     counted.run(source, samples=10, others=0, target=target)
-    assert capsys.readouterr().err.count("--epochs N, where N is the epochs of all stages") == lines
+    assert capsys.readouterr().err.count("--samples N, where N counts all stages") == lines
 
 
 def test_the_epochs_of_a_librarys_first_stage_are_not_the_runs_target(counted, tmp_path) -> None:
