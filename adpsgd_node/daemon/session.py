@@ -386,11 +386,11 @@ class Session:
             tasks=context.tasks,
         )
         self._rounds = Rounds(of_rounds)
-        self._kept_models = KeptModels(self._rounds, of_rounds, lambda: context.checkpointing.folder / SCRIPT_FOLDER)
-        self.donor.kept_file = self._kept_models.file_of
+        self.kept_models = KeptModels(self._rounds, of_rounds, lambda: context.checkpointing.folder / SCRIPT_FOLDER)
+        self.donor.kept_file = self.kept_models.file_of
         self.script_requests = ScriptRequests(
             self._rounds,
-            self._kept_models,
+            self.kept_models,
             RequestsContext(
                 membership=self.membership,
                 engine=self.engine,
@@ -426,7 +426,7 @@ class Session:
                 Method.COMPARE: self.comparison.answer,
                 Method.OFFER: self.donor.offer,
                 Method.REPORT: self._rounds.answer,
-                Method.KEPT: self._kept_models.answer,
+                Method.KEPT: self.kept_models.answer,
             },
             {
                 StreamMethod.EXCHANGE: self.engine.converse,
@@ -447,7 +447,7 @@ class Session:
             Method.OFFER: self.donor.offer,
             Method.SHARE: self.samples.answer,
             Method.REPORT: self._rounds.answer,
-            Method.KEPT: self._kept_models.answer,
+            Method.KEPT: self.kept_models.answer,
             Method.RELAY_WAIT: self.relay.wait,
             Method.RELAY_CALL: self.relay.call,
             **self.algorithm.unary(),

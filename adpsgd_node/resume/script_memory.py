@@ -145,8 +145,6 @@ class ScriptMemory:
         """Whether the script has taken the best score of another node, whose best model's file it shares."""
         self.has_true_score = False
         """Whether the script has validated, since its last step, what it would have kept up to there."""
-        self.has_initial_score = False
-        """Whether its latest validation had its initial weights, whose files do not stay."""
         self.saves = 0
         """How often the script has changed a file, other than by appending."""
         self._host = host
@@ -264,8 +262,6 @@ class ScriptMemory:
         """Return whether a script that catches up gets no earlier data or files back, and has a known place."""
         if self.has_past or not files.record.is_complete or not files.shared.isdisjoint(files.record.in_training):
             return False
-        if self.has_initial_score:
-            return False
         point = self._host.point()
         return point.step > 0 or point.epoch >= 0
 
@@ -326,15 +322,14 @@ class ScriptMemory:
         """Whether the script goes through what an earlier start has validated and saved."""
         return self._phase is Phase.REPEATING
 
-    @property
-    def has_earlier_files(self) -> bool:
-        """Whether the script may write over files of the run's training, of an earlier start or of another node."""
-        return self._files is None or bool(self._files.earlier or self._files.shared)
+    def passed_earlier_saves(self) -> None:
+        """Note that the script has validated again each model that it had saved before its restart, and is past them.
 
-    def withdraw_models(self, paths: Collection[str]) -> None:
-        """Remove the saved models among these files, as they have the script's initial weights."""
-        if self._files is not None:
-            self._files.withdraw(path for path in paths if is_model(path))
+        Its scores then belong to its files, also to those that no snapshot has seen, so a better model replaces these.
+        """
+        if (files := self._files) is not None and self._phase is Phase.SKIPPING and files.protected - files.shared:
+            files.end_replay(keep=files.created, protect=files.others.of_later)
+            files.set_stage(repeats=False, skips=True)
 
     def before_dry_step(self, *, skips: bool, has_validated: bool) -> None:
         """Like `before_step`, but return at once if nothing has happened since the last step, as is usual."""

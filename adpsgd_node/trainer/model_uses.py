@@ -7,8 +7,8 @@ there, a script gets one of these until its next step:
 | the script is             | it gets                                                                        |
 |---------------------------|--------------------------------------------------------------------------------|
 | level with the run        | the mean of all nodes' models (`agreement/`), or its own if no round comes about |
-| behind, as after a late start | the newest model up to that position that the scripts have kept            |
-| before the first of these | its own initial weights, whose files are removed; or else that first one       |
+| too late for the round    | the newest model up to that position that the scripts have kept                |
+| before the first of these | that first one; the scripts keep the first model that they validate            |
 
 So a late script finds the run's best model by its own validations, with the true score.
 
@@ -21,7 +21,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import math
+import shutil
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -32,8 +34,9 @@ from torch import nn
 
 from adpsgd_node.checkpoint.models.kept_file import (
     AVERAGE_FILE,
+    BUFFERS_FILE,
+    COPIES_FOLDER,
     FETCHED_FILE,
-    INITIAL_FILE,
     kept_folder,
     name_of,
     read_vector,
@@ -44,9 +47,10 @@ from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.source.frames import script_frames
+from adpsgd_node.trainer.agreement.borrowed_buffers import BorrowedBuffers
 from adpsgd_node.trainer.agreement.flat_weights import Counterparts, fill, flattened
-from adpsgd_node.trainer.agreement.kept_models import KeptModels
-from adpsgd_node.trainer.agreement.requests import Requests
+from adpsgd_node.trainer.agreement.kept_models import FIRST, UNAGREED, KeptModels
+from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
 from adpsgd_node.trainer.agreement.routine_uses import RoutineUses
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
@@ -60,8 +64,6 @@ ANNOUNCE_S = 2.0
 passed. With more than `ANNOUNCING_NODES` nodes, the time grows in proportion."""
 ANNOUNCING_NODES = 64
 
-_INITIAL = KeptModel(0, 0)
-"""Stands for the script's initial weights."""
 _MODEL: Counterparts = {}
 """The counterparts of the model itself."""
 
@@ -77,6 +79,10 @@ class _Pause:
     """What the model (False) and the moving average (True) have become; None for weights that are not to be kept."""
     modules: dict[int, Counterparts | None] = field(default_factory=dict)
     """What each module that was used stands for, by its `id`; None for one that is neither of the two."""
+    has_validated: set[bool] = field(default_factory=set)
+    """Which of these two the script has validated."""
+    lacks_nodes: bool = False
+    """Whether the script's latest round had not all nodes. One of the others may still come here."""
     rounds: int = 0
     sites: set[Site] = field(default_factory=set)
     batch_count: int = 0
@@ -119,6 +125,9 @@ class ModelUses:
         if host.requests is not None and loop.host.script_folder and is_whole:
             folder = kept_folder(Path(loop.host.script_folder), host.layout.schema)
             self._kept = KeptModels(folder, loop.memory.best_paths)
+        self._borrowed = BorrowedBuffers()
+        self.has_common_buffers = False
+        self._agreement.on_agreed.append(self._borrow_buffers)
         ITERATIONS.on_use = self._on_use
 
     # What the script does
@@ -130,7 +139,8 @@ class ModelUses:
         is_lone_rank = loop.rank.count == 1
         only_validates = self._pause is None and not copies
         is_level = steps.made > 0 and not loop.has_fallen_behind
-        if is_lone_rank and only_validates and is_level and loop.nodes() == 1 and not self._peers_may_have_finished():
+        is_alone = is_lone_rank and loop.nodes() == 1 and not self._peers_may_have_finished()
+        if is_alone and only_validates and is_level and self._has_first:
             self._lone_step, ITERATIONS.tells_calls = step, False
             return
         may_validate = loop.place.earlier_steps > 0 and (self._pause is not None or not copies)
@@ -157,6 +167,9 @@ class ModelUses:
                     self._prepare(pause, weights, may_replace=is_lone_rank)
                 if copies:
                     self._keep(pause.had[bool(weights)], weights)
+                elif bool(weights) not in pause.has_validated:
+                    pause.has_validated.add(bool(weights))
+                    self._keep_validated(pause, weights)
         if pause is not None:
             pause.modules[id(module)] = weights
 
@@ -166,7 +179,7 @@ class ModelUses:
 
     def _has_changed_model(self, pause: _Pause) -> bool:
         """Return whether the nodes must agree a second time, as the script has changed BatchNorm's statistics."""
-        has_had_model = pause.rounds == 1 and pause.had.get(False, _INITIAL) != _INITIAL
+        has_had_model = pause.rounds == 1 and False in pause.had
         return has_had_model and pause.batch_count != self._loop.host.agreement.batch_count()
 
     def _may_replace_at(self, pause: _Pause, site: Site, *, copies: bool) -> bool:
@@ -237,16 +250,14 @@ class ModelUses:
         if pause is None:
             return
         loop, self._is_first_pause = self._loop, False
+        self._borrowed.give_back()
         if pause.own_average is not None:
             fill(self._replica.exchanged, pause.own_average[0], self._starts, pause.own_average[1])
         if pause.shows_model:
             with self._replacing():
                 self._agreement.put_back()
         if self._kept is not None:
-            paths = loop.memory.take_written()
-            if _INITIAL in pause.had.values():
-                loop.memory.withdraw_models(paths)
-            self._kept.note_files(paths, [model for model in pause.had.values() if model])
+            self._kept.note_files(loop.memory.take_written(), [model for model in pause.had.values() if model])
         self._trains_since = time.monotonic()
 
     def _prepare(self, pause: _Pause, weights: Counterparts, *, may_replace: bool) -> None:
@@ -256,7 +267,6 @@ class ModelUses:
         self._give_weights(pause, number, weights, may_replace=may_replace)
         if not weights:
             pause.batch_count = self._loop.host.agreement.batch_count()
-            self._loop.memory.has_initial_score = pause.had[False] == _INITIAL
 
     def _give_weights(self, pause: _Pause, number: int, weights: Counterparts, *, may_replace: bool) -> None:
         loop, is_average = self._loop, bool(weights)
@@ -265,6 +275,7 @@ class ModelUses:
         spread = spread_of(loop.nodes())
         if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
             pause.had[is_average] = KeptModel(number, steps)
+            pause.lacks_nodes = loop.host.header.agreement.nodes < loop.nodes()
             self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
@@ -273,8 +284,11 @@ class ModelUses:
         is_new = not loop.steps.made or (is_first_pause and loop.has_donor)
         may_show = may_replace and not loop.on_all_ranks(lambda: loop.memory.is_repeating or loop.has_trained_alone)
         # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
-        is_passed = may_show and is_new and behind <= FAR_SPREADS * spread and self._peer_has_kept(number)
-        is_behind = behind > 0 if is_new else loop.has_fallen_behind and behind > spread
+        has_tried = loop.nodes() > 1 and bool(loop.on_all_ranks(lambda: pause.is_tried)) if may_show else False
+        may_be_passed = may_show and (is_new or has_tried) and behind <= FAR_SPREADS * spread
+        is_passed = may_be_passed and self._peer_has_kept(number)
+        is_behind = behind > 0 if is_new else (loop.has_fallen_behind or has_tried) and behind > spread
+        pause.lacks_nodes = has_tried and not (is_passed or is_behind)
         if is_passed or is_behind:
             if may_show:
                 self._show_kept(pause, weights)
@@ -314,6 +328,18 @@ class ModelUses:
         self._announce(number + 1)
         return steps
 
+    def _borrow_buffers(self, agreed: AgreedModel) -> None:
+        """Complete an agreed model by the buffers of the round's root. The final model keeps them."""
+        own = [entry for entry in self._replica.exchanged if entry.own]
+        if self._kept is None or agreed.nodes < 2 or not own:
+            return
+        *starts, size = itertools.accumulate((math.prod(entry.spec.shape) for entry in own), initial=0)
+        with contextlib.suppress(CheckpointError):  # the script has removed the node's folder
+            self._borrowed.borrow(own, starts, read_vector(self._kept.folder / BUFFERS_FILE, size))
+            if agreed.is_final:
+                self._borrowed.keep()
+                self.has_common_buffers = all(entry.current().shape == entry.spec.shape for entry in own)
+
     def _agree_on_average(self, number: int, weights: Counterparts, rounds_left: int | None) -> int:
         """Replace a moving average by the mean of those of all nodes, for good, as that leaves their mean alone."""
         if self._kept is None:
@@ -341,7 +367,6 @@ class ModelUses:
         further = min(2 * loop.steps.made, steps * period_s / max(now - self._announced_s, 1e-3))
         self._announced_step, self._announced_s = loop.steps.made, now
         self.announce_at_step = loop.steps.made + max(1, int(further))
-        self._replica.initial_values = []
         if self._pause is None:
             self._announce(round_at(loop.driver.position()))
 
@@ -362,9 +387,23 @@ class ModelUses:
     # Keeping
 
     def _keep(self, model: KeptModel | None, weights: Counterparts) -> None:
-        if self._kept is not None and model is not None and model != _INITIAL:
+        if self._kept is not None and model is not None:
             site = seed_of(repr([(frame.f_code.co_name, frame.f_lineno) for frame in script_frames()]))
             self._kept.keep(model, f"{site:x}", lambda: self._values(weights))
+
+    def _keep_validated(self, pause: _Pause, weights: Counterparts) -> None:
+        """Keep a model that a late script needs although no script may save it."""
+        if self._kept is None or (model := pause.had[bool(weights)]) is None:
+            return
+        if not self._kept.has_first(of_average=bool(weights)):
+            self._kept.keep(model, FIRST, lambda: self._values(weights))
+        if pause.lacks_nodes:
+            self._kept.keep(model, UNAGREED, lambda: self._values(weights))
+
+    @property
+    def _has_first(self) -> bool:
+        """Whether nothing is to be kept of a validation that the script makes alone."""
+        return self._kept is None or any(self._kept.has_first(of_average=kind) for kind in (False, True))
 
     def _values(self, weights: Counterparts) -> Vector:
         return flattened(self._replica.exchanged, weights, self._starts, self._layout.elements)
@@ -409,13 +448,24 @@ class ModelUses:
         else:
             with self._replacing():
                 is_shown = pause.shows_model = self._agreement.show(model, name)
+            if is_shown and self._kept is not None:
+                with contextlib.suppress(CheckpointError):  # the daemon has just read that file
+                    values = read_vector(self._kept.folder / name, self._layout.elements)
+                    self._borrowed.borrow(self._replica.exchanged, self._starts, values)
         if is_shown:
             pause.had[is_average] = model
             loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)
+            if model is not None and loop.memory.has_true_score and self._is_after_own(model):
+                loop.memory.passed_earlier_saves()
             if self._validated.get(pause.position, True):  # else the script only saves
-                self._explain(is_initial=model == _INITIAL)
+                self._explain()
         self._has_lacked_kept |= not (is_shown or is_average)
         self._agreement.common_at = 0 if self._has_lacked_kept else pause.position
+
+    def _is_after_own(self, model: KeptModel) -> bool:
+        """Return whether a peer's model follows all those that this script has kept, and has been given again."""
+        own = [] if self._kept is None or self._has_lacked_kept else self._kept.models
+        return bool(own) and all(one.round < model.round for one in own)
 
     def _choose_kept(self, position: int, *, is_average: bool) -> tuple[KeptModel | None, str]:
         """Return the model for a missed validation with the name of its file, or else None. For rank 0."""
@@ -432,7 +482,7 @@ class ModelUses:
             sorted(one for one in known if one.round < end and self._may_stand_in(one, position)),
             sorted(one for one in known if one.round >= end),
         )
-        for model in (*reversed(earlier), *[_INITIAL] * bool(known), *later):
+        for model in (*reversed(earlier), *later):
             if name := self._file_of(model, kept, requests):
                 return model, name
         return None, ""
@@ -444,29 +494,12 @@ class ModelUses:
 
     def _file_of(self, model: KeptModel, kept: KeptModels, requests: Requests) -> str:
         """Return the name of a file with this model; empty if the node cannot get it."""
-        if model == _INITIAL:
-            return INITIAL_FILE if self._has_initial_file(kept.folder) else ""
         if model in kept:
             kept.await_files()
             return name_of(model)
         if model != self._fetched:
             self._fetched = model if requests.fetch(model) else None
         return FETCHED_FILE if model == self._fetched else ""
-
-    def _has_initial_file(self, folder: Path) -> bool:
-        """Write the script's initial weights, unless these could replace a file that has trained ones."""
-        values = self._replica.initial_values
-        if not values or self._loop.memory.has_earlier_files or self._loop.restored.by_script:
-            return False
-        if self._fetched != _INITIAL:
-            entries = self._replica.exchanged
-            initial = {id(entry.tensor): tensor for entry, tensor in zip(entries, values, strict=True)}
-            try:
-                write_vector(folder / INITIAL_FILE, self._values(initial))
-            except OSError:
-                return False
-            self._fetched = _INITIAL
-        return True
 
     def _show_average(self, pause: _Pause, weights: Counterparts, name: str) -> bool:
         assert self._kept is not None, "it has that file"
@@ -478,22 +511,17 @@ class ModelUses:
         fill(self._replica.exchanged, weights, self._starts, values)
         return True
 
-    def _explain(self, *, is_initial: bool) -> None:
+    def _explain(self) -> None:
         if not self._has_explained and self._requests is not None:
             self._has_explained = True
-            untrained = (
-                ". Before the first of these, it validates its initial weights, so those scores are not the run's"
-            )
             inform(
                 "in the validations that this node has missed, its script gets the models that the other scripts have "
-                f"kept, so it finds the run's best model, too{untrained if is_initial else ''}"
+                "kept, so it finds the run's best model, too"
             )
 
     def close(self) -> None:
         ITERATIONS.on_use = None
-        self._replica.initial_values = []
-        if self._kept is None:
-            return
-        for name in (INITIAL_FILE, FETCHED_FILE):
+        if self._kept is not None:
+            shutil.rmtree(self._kept.folder / COPIES_FOLDER, ignore_errors=True)
             with contextlib.suppress(OSError):
-                (self._kept.folder / name).unlink()
+                (self._kept.folder / FETCHED_FILE).unlink()

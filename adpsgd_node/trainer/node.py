@@ -607,7 +607,8 @@ class Node:
         if agreed.members > 1:
             self._training.copies.averages.agreed()
         if agreed.members > 1 and self._connection.attached.output and not agreed.best:
-            self._own_buffers.warn_of_changed()
+            if self._loop.uses is None or not self._loop.uses.has_common_buffers:
+                self._own_buffers.warn_of_changed()
             self._frozen.pruning.warn_of_own_masks()
         if agreed.best:
             self._take_best(Path(agreed.best))

@@ -162,6 +162,22 @@ async def test_each_validated_model_is_the_same_bit_for_bit_also_the_last(nodes:
 
 
 @pytest.mark.slow
+async def test_a_buffer_that_is_not_averaged_is_one_nodes_only_while_the_scripts_validate(nodes: Nodes) -> None:
+    counting = """
+net.register_buffer("seen", torch.zeros(2))
+net.register_forward_hook(lambda *_: net.seen["ab".index(NAME)].add_(1).sum() and None)
+"""
+    loop = EPOCHS.replace(
+        "    train()\n", "    train()\n    tell('others', int(net.seen['ba'.index(NAME)] * (epoch < 3)))\n"
+    )
+    group = await together(nodes, counting + OPTIMIZER + loop)
+    await ended(group)
+    assert_alike(group, "seen")
+    assert [told(node, "others") for node in group] == [[0] * 4] * 2
+    assert not [line for node in group for line in warnings_of(node)]
+
+
+@pytest.mark.slow
 async def test_nodes_agree_after_a_pass_that_never_asks_for_its_end(nodes: Nodes) -> None:
     taken = "    batches = iter(loader)\n    for index in range(len(loader)): step(next(batches))"
     group = await together(nodes, OPTIMIZER + EPOCHS.replace("    train()", taken))
@@ -348,7 +364,7 @@ async def test_an_edit_continues_a_run_that_early_stopping_has_finished(nodes: N
     assert "training is finished" in first.text()
     arguments = [str(nodes.folder / "train.py"), "a", str(nodes.folder), "1"]
     again = nodes.start("a", "--auto", f"--output={nodes.folder / 'runs' / 'a'}", script=arguments)
-    await ended([again])
+    assert await again.ended() == 16
     assert "is finished: its final model" in again.text()
     (edited,) = await together(nodes, code.replace("waited >= 2", "waited >= 5"), "a")
     await ended([edited])
@@ -500,6 +516,58 @@ async def test_a_late_node_ends_with_the_best_model_and_no_warning(nodes: Nodes,
     assert_alike(group, "kept", "stops")
     assert told(group[0], "kept")[0] in told(group[0], "seen")[best_epoch - 1 : best_epoch + 1]
     assert not warnings_of(group[1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
+async def test_a_late_node_that_is_stopped_after_its_first_save_ends_with_the_best_model(nodes: Nodes, stop) -> None:
+    gates = """    if (NAME, epoch) == ("a", 3): open("../alone", "w").close(); wait_for("b-is-back")
+    if (NAME, epoch) == ("b", 3): open("../b-is-back", "w").close()
+    if NAME == "b" and not os.path.exists("../saved"): open("../saved", "w").close(); wait_for("stopped")
+    if waited"""
+    score = "abs(net[1].num_batches_tracked.item() / 60 - 3)"
+    code = OPTIMIZER + STOPPING.format(loss=score, test="waited >= 4").replace("    if waited", gates)
+    (script := nodes.folder / "train.py").write_text(START + code)
+    (nodes.folder / "all-have-joined").touch()
+
+    def start(name: str, *seeds: str) -> NodeProcess:
+        arguments = [str(script), name, str(nodes.folder), "2"]
+        return nodes.start(name, "--auto", f"--output={nodes.folder / 'runs' / name}", script=arguments, seeds=seeds)
+
+    first = start("a")
+    await first.until((nodes.folder / "alone").exists, "its first epochs", 180)
+    late = start("b", seed := (await first.up()).self_member.address)
+    await late.until((nodes.folder / "saved").exists, "its first save", 180)
+    late.signal(stop)
+    if stop == signal.SIGTERM:
+        await late.says("this node is leaving the run")
+        (nodes.folder / "stopped").touch()
+    await late.ended()
+    await ended(group := [first, start("b", seed)])
+    assert_alike(group, "kept")
+    assert told(first, "kept") == [told(first, "seen")[2]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skips", [True, False], ids=["skipped", "applied"])
+async def test_a_last_batch_that_overflows_is_judged_by_the_parameters(nodes: Nodes, skips: bool) -> None:
+    loop = f"""
+scaler = torch.amp.GradScaler("cpu", enabled={skips})
+model = nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+for epoch in range(20):
+    for index, batch in enumerate(loader):
+        optimizer.zero_grad()
+        overflow = float("inf") if (epoch, index) == (2, 59) else 1.0
+        scaler.scale(overflow * nn.functional.mse_loss(model(batch[0]), batch[1])).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    if time.time() > 0 and epoch == 2:
+        break
+"""
+    (script := nodes.folder / "train.py").write_text(START + loop)
+    node = nodes.start("a", "--auto", "--max-restarts=0", script=[str(script), "a", str(nodes.folder), "1"])
+    assert (await node.ended() == 0, node.model.exists()) == (skips, skips), node.text()
 
 
 @pytest.mark.slow

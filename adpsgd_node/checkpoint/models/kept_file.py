@@ -22,9 +22,14 @@ KEPT_MODELS_FOLDER = "kept-models"
 MAX_HEADER_BYTES = 1024
 """Most bytes of a file before its values."""
 
-INITIAL_FILE, FETCHED_FILE, AVERAGE_FILE = "initial.npy", "fetched.npy", "average.npy"
-"""The files by which script and daemon pass each other a vector: the script's initial weights, a peer's kept model,
+FETCHED_FILE, AVERAGE_FILE = "fetched.npy", "average.npy"
+"""The files by which script and daemon pass each other a vector: a peer's kept model,
 and a moving average on which the nodes agree."""
+
+BUFFERS_FILE = "buffers.npy"
+"""Has the buffers that nodes do not average, one after the other, as the root of the latest agreement has them."""
+COPIES_FOLDER = "of-peers"
+"""Holds the peers' models for a script that is still catching up when the run ends."""
 
 _NAME = re.compile(r"(\d{1,19})-(\d{1,19})\.npy")
 
@@ -44,6 +49,11 @@ def models_in(folder: Path) -> list[KeptModel]:
         names = (_NAME.fullmatch(path.name) for path in folder.iterdir())
         return sorted(KeptModel(int(name[1]), int(name[2])) for name in names if name)
     return []
+
+
+def mark_present(buffer: NDArray[np.float32]) -> None:
+    """Write each zero of a buffer that nodes do not average as -0. A buffer without any set bit counts as left out."""
+    buffer[buffer == 0] = -0.0
 
 
 def write_vector(path: Path, values: NDArray[np.float32]) -> None:

@@ -12,9 +12,9 @@ NO_ROUND = 0
 FINAL_ROUND = 1 << 62
 """The final round follows the final averaging. For the numbers of the others, see `round_at`."""
 ROUNDS_AT_POSITION = 4
-MAX_KEPT = 4
+MAX_KEPT = 5
 """Most models that a node keeps for late nodes, and most moving averages."""
-MAX_LISTED = 4 * MAX_KEPT
+MAX_LISTED = 16
 
 MAX_CHILDREN = 2
 MAX_SILENT = 8

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.models.kept_file import AVERAGE_FILE, read_vector, write_vector
+from adpsgd_node.checkpoint.models.kept_file import AVERAGE_FILE, BUFFERS_FILE, read_vector, write_vector
 from adpsgd_node.core.agreement.budget import Allowance
 from adpsgd_node.core.agreement.message import (
     CALL_S,
@@ -113,7 +113,7 @@ class ScriptRequests:
             case Stage.FETCH:
                 table.is_done = await self._kept.fetch(KeptModel(table.round, table.kept_steps), model_buffer)
             case Stage.SHOW:
-                is_free = self._context.may_share_model()
+                is_free = self._context.may_share_model() or model_buffer is not self._context.engine.model_buffer
                 table.is_done = is_free and await self._kept.show(table.file.decode(), model_buffer)
             case Stage.PUT_BACK:
                 for _ in self._kept.put_back(model_buffer):
@@ -128,13 +128,15 @@ class ScriptRequests:
     async def _take(self, model_buffer: ModelBuffer, is_awaited: Callable[[], bool]) -> bool:
         transfer = self._rounds.transfer
         assert transfer is not None, "the trainer asks only after an agreement"
-        if not is_of_average(model_buffer.header.agreement.round):
-            return await transfer.take(is_awaited)
+        path, is_average = self._average_file(model_buffer), is_of_average(model_buffer.header.agreement.round)
         try:
-            await in_thread(lambda: write_vector(self._average_file(model_buffer), transfer.mean))
+            if is_average:
+                await in_thread(lambda: write_vector(path, transfer.mean))
+            elif (buffers := transfer.buffers()).size:
+                await in_thread(lambda: write_vector(path.with_name(BUFFERS_FILE), buffers))
         except OSError:  # checkpoints report a full disk
             return False
-        return True
+        return is_average or await transfer.take(is_awaited)
 
     def _average_file(self, model_buffer: ModelBuffer) -> Path:
         return self._kept.folder(model_buffer.layout.schema) / AVERAGE_FILE

@@ -2,6 +2,7 @@
 
 Each chunk goes on as soon as it is complete, so both directions are busy at once, and the depth of the tree adds little
 time. One vector has the sum of a chunk, and later its mean. Only the root divides, so all nodes get the same bytes.
+The buffers that nodes do not average are zeros in each sum, and have the root's values in the mean.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from adpsgd_node.checkpoint.models.kept_file import mark_present
 from adpsgd_node.core.agreement.message import Place
 from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
 from adpsgd_node.daemon.exchange.throttle import Throttle
@@ -101,6 +103,12 @@ class TreeAverage:
         """The result, once `run` has returned."""
         return self._values
 
+    def buffers(self) -> Vector:
+        """Return the root's values of the buffers that nodes do not average, one after the other."""
+        own = self._averager.own
+        parts = [self._part(chunk)[place] for chunk in range(len(self._chunks)) for place in own.places(chunk)]
+        return np.concatenate([np.empty(0, np.float32), *parts])
+
     async def take(self, is_awaited: Callable[[], bool]) -> bool:
         """Put the mean in place of the trainer's published model; return False if the trainer has stopped waiting."""
         for chunk in range(len(self._chunks)):
@@ -149,7 +157,11 @@ class TreeAverage:
     async def _divide(self) -> None:
         for chunk in range(len(self._chunks)):
             await self._wait_for(chunk, self._summed)
-            self._set_mean(chunk, self._part(chunk) / np.float32(self.place.nodes))
+            mean = self._part(chunk) / np.float32(self.place.nodes)
+            for place in self._averager.own.places(chunk) if self._given is None else ():
+                mean[place] = self.model_buffer.live_chunk(chunk)[place]
+                mark_present(mean[place])
+            self._set_mean(chunk, mean)
             await asyncio.sleep(0)  # the chunk may go on at once
 
     async def _talk_to_parent(self, open_parent: Callable[[], Awaitable[Stream]]) -> None:
@@ -182,6 +194,8 @@ class TreeAverage:
         own = self._own(chunk)
         with _unchecked():
             difference = mean - own
+            for place in self._averager.own.places(chunk) if self._given is None else ():
+                difference[place] *= 0  # only a value that is not finite counts
             self._distance_squared += float(np.dot(difference, difference))
             self._norm_squared += float(np.dot(own, own))
         self._part(chunk)[:] = mean

@@ -106,7 +106,7 @@ class ChunkAverager:
         """Average the parameters as the trainer last published them, without other exchanges since then (D-PSGD)."""
         self.distances = ChunkDistances(len(self.spans))
         """How far apart each chunk was at earlier exchanges, which determines its quantization."""
-        self._model_buffer = model_buffer
+        self.model_buffer = model_buffer
         largest = max(stop - start for start, stop in model_buffer.layout.chunks)
         self._view = np.empty(largest, np.float32)
 
@@ -117,10 +117,10 @@ class ChunkAverager:
     def view(self, index: int) -> NDArray[np.float32]:
         """Return the chunk's present parameters: float32 [elements], valid until the next call."""
         chunk, start, stop = self.spans[index]
-        return (self._model_buffer.live_chunk(chunk) if self.frozen else self._read(chunk))[start:stop]
+        return (self.model_buffer.live_chunk(chunk) if self.frozen else self._read(chunk))[start:stop]
 
     def _read(self, chunk: int) -> Vector:
-        return self._model_buffer.read_view(chunk, self._view[: self.elements(chunk)])
+        return self.model_buffer.read_view(chunk, self._view[: self.elements(chunk)])
 
     def exchanged(self, index: int, *, without_own: bool) -> NDArray[np.float32]:
         """Return the chunk's present parameters as `view` does.
@@ -143,7 +143,7 @@ class ChunkAverager:
 
     def replace_published(self, chunk: int, values: Vector) -> None:
         """Call `ModelBuffer.replace_published`. Its delta leaves the view as it is, so outer momentum goes on."""
-        self._model_buffer.replace_published(chunk, values)
+        self.model_buffer.replace_published(chunk, values)
         self.outer_momentum.exchanged(chunk, lambda _: None)
 
     def show(self, chunk: int, values: Vector) -> None:
@@ -151,7 +151,7 @@ class ChunkAverager:
         if self.own.lie_in(chunk):
             values = values.copy()  # other nodes may still be getting this chunk
             for place in self.own.places(chunk):
-                values[place] = self._model_buffer.live_chunk(chunk)[place]
+                values[place] = self.model_buffer.live_chunk(chunk)[place]
         self.replace_published(chunk, values)
 
     def snapshot(self, index: int, code: ChunkCode, *, without_own: bool = False) -> ChunkBuffer:
@@ -166,7 +166,7 @@ class ChunkAverager:
             return buffer
         # fp32 needs no encoding, so the model buffer is read into the message itself.
         values = buffer.payload.view(np.float32)
-        if (view := self._model_buffer.read_view(index, values)) is not values:
+        if (view := self.model_buffer.read_view(index, values)) is not values:
             np.copyto(values, view)
         return buffer
 
@@ -203,7 +203,7 @@ class ChunkAverager:
 
     def _add(self, chunk: int, add: Callable[[Vector], object]) -> None:
         """Add a delta to a whole chunk, and keep it out of the node's own change."""
-        self._model_buffer.add_delta_in_place(chunk, self.own_change.watching(chunk, add))
+        self.model_buffer.add_delta_in_place(chunk, self.own_change.watching(chunk, add))
 
 
 def _within(span: Span, add: Callable[[Vector], object]) -> Callable[[Vector], object]:
@@ -219,6 +219,7 @@ class OwnBufferSpans:
 
     def __init__(self, layout: Layout, ordinals: Sequence[int] = ()) -> None:
         """ordinals: positions of these buffers in the layout."""
+        self.ordinals = ordinals
         names = "\0".join(layout.placements[ordinal].spec.name for ordinal in sorted(ordinals))
         self.digest = hashlib.blake2b(names.encode(), digest_size=OWN_BYTES).digest() if ordinals else b""
         """Digest of their names, to check that both sides leave out the same buffers. Empty: there are none."""

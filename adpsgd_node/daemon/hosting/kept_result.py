@@ -142,6 +142,7 @@ class KeptResult:
             return
         self._peer_digests = {member.compared for member in node.session.membership.swim.members()}
         if not (agreed.apart or node.leaving):
+            await node.session.kept_models.copy_all(result.layout)  # the peers stay until this node has finished
             writer = node.checkpointing.final_model_writer
             await writer.write_ahead(node.model_path, agreed)
             node.tasks.start("write the model", writer.write())

@@ -424,12 +424,6 @@ class KeptFiles:
             written, self._written = self._written, {}
         return list(written)
 
-    def withdraw(self, paths: Iterable[str]) -> None:
-        """Remove files that the script has just created, in a way that does not fail its later calls."""
-        for path in paths:
-            with contextlib.suppress(OSError):  # the script has removed that file itself
-                self.withdrawn.remove(path)
-
     @property
     def has_recent(self) -> bool:
         return bool(self._recent)

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from adpsgd_node.checkpoint.models.kept_file import mark_present
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.trainer.tensors.inventory import ExchangedTensor
 
@@ -19,9 +20,13 @@ def flattened(entries: Sequence[ExchangedTensor], instead: Counterparts, starts:
     """Return the values of the entries, each from its start on. instead: takes the place of some entries."""
     vector = np.zeros(size, np.float32)
     for entry, start in zip(entries, starts, strict=True):
-        if not entry.own:  # such a buffer stays with its node, and may have changed its shape
-            tensor = instead.get(id(entry.tensor), entry.current())
-            torch.from_numpy(vector[start : start + tensor.numel()]).copy_(tensor.detach().reshape(-1))
+        tensor = instead.get(id(entry.tensor), entry.current())
+        if entry.own and (instead or tensor.shape != entry.spec.shape):
+            continue
+        part = vector[start : start + tensor.numel()]
+        torch.from_numpy(part).copy_(tensor.detach().reshape(-1))
+        if entry.own:
+            mark_present(part)
     return vector
 
 

@@ -2,7 +2,8 @@
 
 A model is *held* by the files that the script has written while it had that model, as long as these are unchanged,
 and by each place of the script that has asked for its `state_dict` or copied it, until that place asks again. So a
-best model in memory is held as well as one in a file. Runs on rank 0.
+best model in memory is held as well as one in a file. The first model that the script has validated stays, so that a
+late script never has to validate weights that the run did not have. Runs on rank 0.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ FORMAT = 1
 MAX_RECORD_BYTES = 1 << 20
 MAX_HOLDERS = 64
 """Most files, and most places, that are noted for one model."""
+
+FIRST, UNAGREED = "first validation", "latest validation without all nodes"
+"""Stand among the places of the script."""
 
 Stamp = list[int]
 """The size and the time of a file. A rename keeps both."""
@@ -74,6 +78,11 @@ class KeptModels:
     def models(self) -> list[KeptModel]:
         return list(self._models)
 
+    def has_first(self, *, of_average: bool) -> bool:
+        """Return whether the first model, or moving average, that the script has validated is kept."""
+        kept = (model for model, holders in self._models.items() if FIRST in holders.sites)
+        return any(is_of_average(model.round) == of_average for model in kept)
+
     def keep(self, model: KeptModel, site: str, values: Callable[[], Vector]) -> None:
         """Note that a place of the script takes the model that it has at present. values: returns that model."""
         if model not in self._models:
@@ -109,9 +118,9 @@ class KeptModels:
     def _drop_surplus(self) -> None:
         best = set(self._best_paths())
 
-        def worth(model: KeptModel) -> tuple[bool, bool, int]:
+        def worth(model: KeptModel) -> tuple[bool, bool, bool, int]:
             holders = self._models[model]
-            return not best.isdisjoint(holders.files), bool(holders.sites), model.round
+            return FIRST in holders.sites, not best.isdisjoint(holders.files), bool(holders.sites), model.round
 
         held = sorted((one for one, holders in self._models.items() if holders.sites or holders.files), key=worth)
         kinds = ([one for one in held if is_of_average(one.round) == kind] for kind in (False, True))

@@ -23,7 +23,6 @@ from adpsgd_node.core.tensor import Segment
 from adpsgd_node.errors import ModelError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.trainer.tensors.inventory import ExchangedTensor, Inventory, dtype_name
-from adpsgd_node.trainer.tensors.sharded import is_sharded
 
 _BUFFERS_OF = operator.attrgetter("_buffers")
 _FORM_OF = operator.attrgetter("shape", "dtype")
@@ -57,8 +56,6 @@ class Replica(ABC):
         self._inspected = self._last = len(self._entries) - 1
         self.on_delta: Callable[[torch.Tensor, int, torch.Tensor], None] | None = None
         """Passes each delta on to the optimizers' copies of a tensor; see `SlowWeights.add`."""
-        self.initial_values: list[torch.Tensor] = []
-        """The script's own values of the exchanged tensors, while it catches up; see `keep_initial_values`."""
         self.copies_in_steps = True
         """Whether `after_step` may copy tensors."""
 
@@ -72,11 +69,6 @@ class Replica(ABC):
         for placement, entry in zip(self._model_buffer.layout.placements, self._entries, strict=True):
             place = torch.from_numpy(self._model_buffer.live[placement.start : placement.stop])
             place.copy_(entry.tensor.detach().reshape(-1))  # not through numpy(), which makes a buffer unresizable
-
-    def keep_initial_values(self) -> None:
-        """Copy the model's current values to host memory, before `bind` replaces them by those of the run."""
-        if not any(is_sharded(entry.tensor) for entry in self._entries):
-            self.initial_values = [entry.tensor.detach().to("cpu", copy=True) for entry in self._entries]
 
     @abstractmethod
     def bind(self, from_live: bool) -> None:

@@ -106,17 +106,12 @@ def _replayed_validations(starts: list[Notes]) -> set[str]:
     return {note["key"] for note in replay if note["kind"] == "validation"} - earlier
 
 
-def _untrained_saves(trial: Trial, name: str) -> set[str]:
-    """Return the files that a late script has written before the first kept model. They have its initial weights."""
-    (start, *_) = starts_of(trial.nodes[name], 0)
-    return {f"{note['key']}.pt" for note in start if note["kind"] == "save" and note["is_initial"]}
-
-
 def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
     desk, expected = trial.desks[name], trial.desks["alone"]
-    if untrained := sorted(desk.keys() & _untrained_saves(trial, name)):
-        yield f"{untrained} have the initial weights"
-    if missing := sorted(expected.keys() - desk.keys() - _untrained_saves(trial, name)):
+    saves = (note for start in starts_of(trial.nodes[name], 0) for note in start if note["kind"] == "save")
+    if untrained := sorted(note["key"] for note in saves if note["is_initial"]):
+        yield f"the saves {untrained} have the initial weights"
+    if missing := sorted(expected.keys() - desk.keys()):
         yield f"{missing} are missing"
     log = desk.get("log.txt", [])
     # A script that resumes from its own checkpoint writes the entries after that again, also under plain Python.

@@ -10,7 +10,7 @@ import torch
 from adpsgd_node.checkpoint.models.kept_file import models_in, name_of, read_vector
 from adpsgd_node.core.agreement.message import MAX_KEPT, KeptModel, round_at
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.trainer.agreement.kept_models import RECORD_FILE, KeptModels
+from adpsgd_node.trainer.agreement.kept_models import FIRST, RECORD_FILE, KeptModels
 
 
 def model_at(position, **kind):
@@ -57,6 +57,15 @@ def test_the_best_model_outlasts_the_limit(kept, tmp_path):
     for position in range(2, 12):
         take(kept, position, path=tmp_path / f"{position}.pt")
     assert stored(kept) == [1, *range(13 - MAX_KEPT, 12)]
+
+
+def test_the_first_validated_model_outlasts_the_limit(kept, tmp_path):
+    take(kept, 1, FIRST)
+    take(kept, 2, path=tmp_path / "best.pt")
+    for position in range(3, 12):
+        take(kept, position, path=tmp_path / f"{position}.pt")
+    assert stored(kept) == [1, 2, *range(14 - MAX_KEPT, 12)]
+    assert (kept.has_first(of_average=False), kept.has_first(of_average=True)) == (True, False)
 
 
 def test_files_of_equal_size_and_time_hold_their_own_models(kept, tmp_path):
