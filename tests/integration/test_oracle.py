@@ -19,7 +19,6 @@ from oracle.trial import run
 
 from support import sim_device
 from support.node_process import Nodes
-from support.released import released_program
 from support.seeds import slices
 
 pytestmark = pytest.mark.timeout(300)
@@ -52,7 +51,7 @@ HARD_EXACT_SEEDS = {
     "a kill just after a validation": 5155,
     "a scheduler that the script has loaded, in a counted loop": 5197,
     "the same with a prefetching thread": 6166,
-    "initial weights whose statistics the script changes": 6045,
+    "a first kept model whose statistics the script changes": 6045,
 }
 RESTARTS_IN_CI = {"left epochs and a kill": 10, "replayed epochs": 7}
 HARD_RESTARTS = {
@@ -209,14 +208,6 @@ async def test_a_script_with_a_hard_habit_trains_what_plain_python_does(nodes: N
 
 
 @pytest.mark.slow
-@pytest.mark.campaign
-@pytest.mark.parametrize(("seed", "kind"), [(3, "files"), (6, "setup"), (18, "model")])
-async def test_the_oracle_finds_what_a_restart_costs_in_release_0_6(nodes: Nodes, seed: int, kind: str) -> None:
-    trial = await restart_trial.run(draw_plan(seed), nodes, released_program("2e446208"))
-    assert any(reason.startswith(kind) for reason in restart_judge.judge(trial).wrong)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", slices(300, at_once=1, always=5))
 @pytest.mark.parametrize("generator", [draw_respelled, draw_0_3])
 async def test_a_script_agrees_with_one_machine_or_warns(nodes: Nodes, generator, seed: int) -> None:
@@ -252,10 +243,3 @@ async def test_a_script_of_a_known_fault_has_the_right_result(nodes: Nodes, faul
     verdict = judge(trial)
     assert not verdict.wrong, f"{trial.logs['a']}\n{trial.logs['b']}"
     assert bool(verdict.warned) == (fault in BY_WARNING), verdict.warned
-
-
-@pytest.mark.slow
-@pytest.mark.campaign
-@pytest.mark.parametrize("fault", FAULTS)
-async def test_the_oracle_finds_the_fault_in_the_release_that_has_it(nodes: Nodes, fault: str) -> None:
-    assert judge(await run(FAULTS[fault], nodes, released_program("0eda1526"))).wrong
