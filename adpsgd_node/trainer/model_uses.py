@@ -125,6 +125,8 @@ class ModelUses:
         if host.requests is not None and loop.host.script_folder and is_whole:
             folder = kept_folder(Path(loop.host.script_folder), host.layout.schema)
             self._kept = KeptModels(folder, loop.memory.best_paths)
+        self._has_first = self._kept is None or any(self._kept.has_first(of_average=kind) for kind in (False, True))
+        """Whether nothing is to be kept of a validation that the script makes alone."""
         self._borrowed = BorrowedBuffers()
         self.has_common_buffers = False
         self._agreement.on_agreed.append(self._borrow_buffers)
@@ -397,13 +399,9 @@ class ModelUses:
             return
         if not self._kept.has_first(of_average=bool(weights)):
             self._kept.keep(model, FIRST, lambda: self._values(weights))
+            self._has_first = True
         if pause.lacks_nodes:
             self._kept.keep(model, UNAGREED, lambda: self._values(weights))
-
-    @property
-    def _has_first(self) -> bool:
-        """Whether nothing is to be kept of a validation that the script makes alone."""
-        return self._kept is None or any(self._kept.has_first(of_average=kind) for kind in (False, True))
 
     def _values(self, weights: Counterparts) -> Vector:
         return flattened(self._replica.exchanged, weights, self._starts, self._layout.elements)

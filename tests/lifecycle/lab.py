@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from adpsgd_node.checkpoint.folders.run_folder import find_folders, reset_run
+from adpsgd_node.errors import RunFinishedError
 from lifecycle import script as user_script
 from lifecycle.host import Host, Life
 from lifecycle.ledger import Finding, Folder, Kept, Ledger, less
@@ -53,7 +54,7 @@ class Outcome:
 class Expected(enum.Enum):
     """What is to become of a node that is started again, when that is known beforehand."""
 
-    NOTHING_TO_DO = "should end with 0: the run is finished"
+    NOTHING_TO_DO = "should end with 16: the run is finished"
     NOT_TRAINED = "should end with an error: another script has finished the run"
     ANOTHER_MODEL = "should end with an error: its folder holds another model"
 
@@ -270,7 +271,7 @@ class Lab:
         else:
             if _written_at(folder.model) != start.model_written_at:
                 self._find("finished model touched", f"{name}: there was nothing to do")
-            if (code == 0) is not (start.expected is Expected.NOTHING_TO_DO):
+            if code == 0 or (start.expected is Expected.NOTHING_TO_DO and code != RunFinishedError.exit_code):
                 self._find("wrong code", f"{name} {start.expected.value}, it was {code}")
 
     def _found(self, findings: Sequence[Finding]) -> None:

@@ -60,13 +60,13 @@ class Run:
         }
         return MemoryLife(self._machine, name, given | options, [__file__], main=lambda *_: self._train(name, job))
 
-    async def carry_out(self, steps: int | None = None, **jobs: Job) -> str:
-        """Start these nodes, wait until all have ended with 0, and return their log. steps: instead of epochs."""
+    async def carry_out(self, steps: int | None = None, code: int = 0, **jobs: Job) -> str:
+        """Start these nodes, wait until all have ended with `code`, and return their log. steps: instead of epochs."""
         options = {} if steps is None else {"epochs": None, "steps": steps}
         first = len(self._machine.log)
         for life in [self.start(name, job, **options) for name, job in jobs.items()]:
             await life.ended(900.0)
-            assert life.code == 0
+            assert life.code == code
         return "\n".join(self._machine.log[first:])
 
     def model_samples(self, name: str) -> int:
@@ -116,7 +116,7 @@ def test_the_same_command_continues_a_run_whose_scripts_have_left_at_their_time_
         assert run.adam_steps == {"a": 20, "b": 25}
         assert log.count("training is finished") == 2
         assert_each_sample_is_trained_once_per_epoch(run)
-        assert "the run 'open' is finished" in await run.carry_out(a=Job())
+        assert "the run 'open' is finished" in await run.carry_out(code=16, a=Job())
 
     play(story)
 
@@ -127,7 +127,7 @@ def test_a_node_that_leaves_at_its_time_limit_gets_the_model_of_those_that_train
         log = await run.carry_out(a=Job(most_steps=10), b=Job())
         assert log.count("training is finished") == 2
         assert run.model_samples("a") == TARGET
-        assert "the run 'open' is finished" in await run.carry_out(a=Job())
+        assert "the run 'open' is finished" in await run.carry_out(code=16, a=Job())
 
     play(story)
 
@@ -168,7 +168,7 @@ def test_nodes_wait_for_one_that_has_said_that_it_is_busy_for_longer_than_the_fi
 def test_steps_end_the_run_and_only_more_steps_train_it_longer() -> None:
     async def story(run: Run) -> None:
         assert "training is finished" in await run.carry_out(steps=25, a=Job())
-        assert "with --steps above 25" in await run.carry_out(steps=25, a=Job())
+        assert "with --steps above 25" in await run.carry_out(steps=25, code=16, a=Job())
         assert len(run.trained) == 25 * BATCH
         assert "training is finished" in await run.carry_out(steps=40, a=Job())
         assert Counter(Counter(run.trained).values()) == {2: DATASET}

@@ -179,7 +179,7 @@ def test_a_script_that_has_not_ended_well_runs_once_more_without_any_other_node(
         assert await code_of(run.start("b", sound, **options)) == 0
         assert (run.saved.pop("b"), run.steps["b"]) == (pytest.approx(run.saved["a"], rel=1e-3), 0)
         assert model.stat().st_mtime_ns == written
-        assert await code_of(run.start("b", sound, **options)) == 0
+        assert await code_of(run.start("b", sound, **options)) == 16
         assert "b" not in run.saved
 
     play(story)

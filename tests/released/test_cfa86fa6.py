@@ -38,7 +38,7 @@ def working_folder(nodes: Nodes, release: ModuleType, name: str) -> Path:
     """Return a stored working folder, unpacked."""
     folder = nodes.folder / name
     release.unpack(name, folder, work=nodes.folder)
-    for key in folder.glob("*.key"):
+    for key in folder.rglob("*.key"):
         key.chmod(0o600)  # git does not keep that
     return folder
 
@@ -62,11 +62,12 @@ async def test_the_first_command_of_readme_goes_on_with_its_key_and_its_best_mod
     nodes: Nodes, release: ModuleType
 ) -> None:
     folder = working_folder(nodes, release, "invited")
+    (key,) = folder.rglob("*.key")
     node = up_in(nodes, folder, "a", "--invite", "--auto", HANG_AFTER_EPOCH="1")  # so a replay would not end
     status = await node.up()
     await check_results(release, node, "best.pt")
     assert decode_token(token_of(release), "the stored token").keys[0].fingerprint in status.credentials
-    assert list(folder.rglob("*.key")) == [folder / "run.key"]
+    assert list(folder.rglob("*.key")) == [key]
 
 
 @pytest.mark.slow
@@ -99,7 +100,7 @@ async def test_a_node_that_joined_by_a_token_goes_on_and_knows_the_epochs_that_i
     nodes: Nodes, release: ModuleType
 ) -> None:
     folder = working_folder(nodes, release, "joined")
-    keys = list(folder.glob("*.key"))
+    keys = list(folder.rglob("*.key"))
     node = up_in(nodes, folder, "b", "--seeds=", "--cold-start-timeout=0.1", ADPSGD_JOIN=token_of(release))
     await check_results(release, node, "epoch-*.txt")
     # Under 0.9.0, the late script has had the run's kept models.
