@@ -47,7 +47,7 @@ class Group:
         files = {"train.py": bytes(32), "net.py": hashlib.sha256(net.encode()).digest()}
         code = encode_imported(ProjectCode(script="train.py", files=files, packages={"torch": torch}))
         training = SimpleNamespace(
-            code=code, script_command=("train.py", *arguments), settings=settings, model_buffer=None
+            code=code, script_command=("train.py", *arguments), settings=settings, model_buffer=None, has_model=True
         )
         tasks = Mock(start=lambda _, work: asyncio.create_task(work))
         config = NodeConfig(name=name, network=NetworkConfig(key_file=key))
@@ -55,6 +55,7 @@ class Group:
             member=Member(NodeId(name, 1), Address(name), 1, MemberState.ALIVE, Phase.TRAINING, outbound_only=hidden),
             session=SimpleNamespace(code=CodeExchange(config, training, self, Credentials(), tasks)),
             training=training,
+            config=config,
             phase=Phase.TRAINING,
             run=SimpleNamespace(dataset_size=0),
             statistics=SimpleNamespace(consensus_distance=0.0, exchanges=Counter()),

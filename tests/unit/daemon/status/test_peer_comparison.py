@@ -10,6 +10,7 @@ import pytest
 
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.core.run.logged_values import Logged
+from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.status.peer_comparison import PeerComparison
 from adpsgd_node.telemetry.node_state import Problem
 
@@ -50,10 +51,10 @@ def test_a_high_loss_counts_once_however_long_it_is_the_last_that_was_logged(log
     header.logged = SimpleNamespace(entries=lambda: [Logged("loss", 0.9, header.step // logs_every * logs_every)])
     node = SimpleNamespace(
         phase=Phase.TRAINING,
-        config=SimpleNamespace(name="a", exchange=SimpleNamespace(leave_out_outliers=False)),
+        config=NodeConfig(name="a"),
         statistics=SimpleNamespace(consensus_distance=0.0, exchanges=Counter()),
         run=SimpleNamespace(dataset_size=0),
-        training=SimpleNamespace(settings="", model_buffer=SimpleNamespace(header=header)),
+        training=SimpleNamespace(settings="", model_buffer=SimpleNamespace(header=header), has_model=True),
         session=SimpleNamespace(code=Mock(own=lambda: ("", None), known={})),
     )
     peer = Mock(phase=Phase.TRAINING)

@@ -150,6 +150,7 @@ async def test_members_are_examined_at_a_constant_pace(bench: Bench, monkeypatch
     live = tuple(replace(PEER, id=NodeId(f"p{each}", 1), address=Address(f"p{each}:1")) for each in range(count))
     monkeypatch.setattr(swim, "live", lambda: examined.append(second) or live)
     monkeypatch.setattr(type(bench.report.comparison), "trains", "lr=0.1")
+    bench.node.training.has_model = True
     for second in range(seconds):
         swim.contacts.note(live[0].id, SelfReport(trains="lr=0.2", exchanged_with=f"q{second}"), second)
         bench.report.update(second)

@@ -32,6 +32,7 @@ class Training:
         self.header.own_step_size = SimpleNamespace(batch=32, rows=0)
         controller = SimpleNamespace(
             divisor=1.0,
+            part_at_work=1.0,
             estimates=Estimates(),
             has_compared=has_compared,
             ruled_out=RuledOut.NOTHING,
