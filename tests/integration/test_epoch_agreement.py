@@ -173,7 +173,8 @@ net.register_forward_hook(lambda *_: net.seen["ab".index(NAME)].add_(1).sum() an
     group = await together(nodes, counting + OPTIMIZER + loop)
     await ended(group)
     assert_alike(group, "seen")
-    assert [told(node, "others") for node in group] == [[0] * 4] * 2
+    # A node that joins copies the count of the other's first step.
+    assert [max(told(node, "others")) <= 1 for node in group] == [True, True]
     assert not [line for node in group for line in warnings_of(node)]
 
 

@@ -86,6 +86,7 @@ async def test_the_command_for_spot_machines_continues_the_run_under_a_new_host_
     nodes: Nodes, release: ModuleType
 ) -> None:
     folder = working_folder(nodes, release, "invited")
+    next(folder.rglob("run.key")).rename(folder / "run.key")  # where that page has it
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     command = (Path(__file__).parent / "written" / release.COMMIT / "spot_command.txt").read_text()
