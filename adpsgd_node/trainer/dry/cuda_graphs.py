@@ -20,7 +20,7 @@ def has_cuda_graphs(device: torch.device) -> bool:
 
 
 def note_backward(device: torch.device) -> None:
-    """Tell torch.compile that no backward pass is to come. Or else it records a graph for each further forward pass."""
+    """Mark that no backward pass follows, so that torch.compile records no graph for each further forward pass."""
     if (manager := _manager_of(device)) is not None:
         manager.running_forwards_with_pending_backwards = False
 

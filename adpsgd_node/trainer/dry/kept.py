@@ -65,7 +65,7 @@ class Kept:
         self._weak = None
 
     def drop(self) -> None:
-        """Let go of the tensor, which is then lost."""
+        """Release the tensor, which is then lost."""
         self._tensor = None
 
     def take_sample(self, tensor: Tensor) -> None:
@@ -170,7 +170,7 @@ class Budget:
         self._largest = None
 
     def release(self) -> None:
-        """Let go of the tensors beyond the budget."""
+        """Release the tensors beyond the budget."""
         while self._held:
             self._held.pop().drop()
 

@@ -95,7 +95,7 @@ def test_a_stop_waits_for_the_end_of_its_round_from_which_the_script_then_goes_o
         machine.start(f"def tell_to_leave(): {leaves}\n{source}")
     _, validations = machine.start("def tell_to_leave(): pass\n" + source, before=34)
     assert validations == VALIDATIONS[4:]
-    assert any("straight to its step 34" in line for line in machine.said)
+    assert any("skips its first 34 steps" in line for line in machine.said)
 
 
 def test_after_a_kill_the_script_goes_to_a_round_that_the_run_has_passed(machine: Machine) -> None:
