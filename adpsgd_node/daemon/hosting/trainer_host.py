@@ -321,7 +321,8 @@ class TrainerHost:
     async def _check_code(self, origin: Origin) -> None:
         """Raise `ExperimentMismatchError` if an unchanged script on a new node differs from the run's."""
         node, attached = self._node, self._attached
-        if attached is None or not (attached.unchanged and attached.code) or origin.checkpoint is not None:
+        is_former_member = origin.checkpoint is not None
+        if is_former_member or attached is None or not (attached.unchanged and attached.code):
             return
         if code := await in_thread(partial(self.experiment.of_new_node, attached)):
             node.training.code = code

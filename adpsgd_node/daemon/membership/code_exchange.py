@@ -117,7 +117,8 @@ class CodeExchange:
                 code = decode_code(
                     await transport.call(call_address(peer), Method.CODE, data, timeout_s=CALL_TIMEOUT_S)
                 )
-                if code.key_id == own.key_id and (request.own or code.files or code.arguments):
+                is_described = bool(request.own or code.files or code.arguments)
+                if is_described and code.key_id == own.key_id:
                     return CodeDifference.between(code, own)
         return CodeDifference()
 

@@ -256,7 +256,7 @@ def test_steps_on_gradients_from_no_backward_pass_are_refused(has_gradients: boo
 
 @pytest.fixture
 def waits(monkeypatch) -> list[None]:
-    """Let the CPU pass for a device with a queue, and return a list with an entry for each wait."""
+    """Treat the CPU as a device with a queue, and return a list with an entry for each wait."""
     found: list[None] = []
 
     def equal(*pair):
