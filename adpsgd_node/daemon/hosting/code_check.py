@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 
 from adpsgd_node.core.joining.project_code import CodeDifference
+from adpsgd_node.core.membership.member import Member
 from adpsgd_node.daemon.joining.adopt import Origin
 from adpsgd_node.daemon.node import DaemonNode
 from adpsgd_node.daemon.run.experiment import Changes
@@ -18,15 +19,18 @@ from adpsgd_node.errors import ExperimentMismatchError
 ALL = "all"
 
 
-async def check_code(node: DaemonNode, origin: Origin) -> None:
-    """Raise `ExperimentMismatchError` if a new node would train something else than the run."""
+def defining_peer(node: DaemonNode, origin: Origin) -> Member | None:
+    """Return the peer whose script a new node must have; None if this node itself defines the experiment."""
     session = node.session
     peers = {peer.id: peer for peer in session.membership.peers()}
     candidates = [*sorted(session.peer_offers.without_seeds), origin.donor]
     defining = next((peers[candidate] for candidate in candidates if candidate in peers), None)
-    if not node.config.network.seeds or defining is None:
-        return
-    difference = await session.code.difference_from(defining, session.relayed)
+    return defining if node.config.network.seeds else None
+
+
+async def check_code(node: DaemonNode, defining: Member) -> None:
+    """Raise `ExperimentMismatchError` if a new node would train something else than the run."""
+    difference = await node.session.code.difference_from(defining, node.session.relayed)
     if changes := not_allowed(difference, node.config.trainer.allow_different):
         names = ",".join(map(_plain, (*node.config.trainer.allow_different, *changes.files, *changes.command)))
         raise ExperimentMismatchError(

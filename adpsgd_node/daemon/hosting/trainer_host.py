@@ -21,7 +21,7 @@ from adpsgd_node.daemon.config.settings import AlgorithmName
 from adpsgd_node.daemon.finishing.finish import poisoned_error
 from adpsgd_node.daemon.gain.choice import GainChoice, check_adascale
 from adpsgd_node.daemon.hosting.agreeing import agree
-from adpsgd_node.daemon.hosting.code_check import check_code
+from adpsgd_node.daemon.hosting.code_check import check_code, defining_peer
 from adpsgd_node.daemon.hosting.data_check import DataCheck
 from adpsgd_node.daemon.hosting.kept_result import KeptResult
 from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
@@ -281,8 +281,7 @@ class TrainerHost:
         self._announce_save()
         node.enter(Phase.INITIALIZING)
         try:
-            origin = await node.session.adopter.find_initial_parameters(model_buffer)
-            await self._check_code(origin)
+            origin = await self._find_origin(model_buffer)
             await self._data_check.took_model(origin)
             frozen = await self._adopt_frozen(origin)
         except SchemaMismatchError as error:
@@ -318,15 +317,21 @@ class TrainerHost:
         go = Go(adopted=origin.replaces_parameters, donor=donor, restore=restore, frozen=frozen)
         return await self._wait_for_nodes(go, model_buffer)
 
-    async def _check_code(self, origin: Origin) -> None:
-        """Raise `ExperimentMismatchError` if an unchanged script on a new node differs from the run's."""
-        node, attached = self._node, self._attached
-        is_former_member = origin.checkpoint is not None
-        if is_former_member or attached is None or not (attached.unchanged and attached.code):
-            return
-        if code := await in_thread(partial(self.experiment.of_new_node, attached)):
-            node.training.code = code
-            await check_code(node, origin)
+    async def _find_origin(self, model_buffer: ModelBuffer) -> Origin:
+        """Find the first parameters. Raises `ExperimentMismatchError` if a new node's script differs from the run's.
+
+        Nothing is awaited after a decision to start the run: a peer that asked meanwhile would start the run, too.
+        """
+        node, attached, code = self._node, self._attached, b""
+        if attached is not None and attached.unchanged and attached.code:
+            code = await in_thread(partial(self.experiment.of_new_node, attached))
+            node.training.code = code or node.training.code
+        origin = await node.session.adopter.find_initial_parameters(model_buffer)
+        if code and origin.checkpoint is None and (defining := defining_peer(node, origin)) is not None:
+            await check_code(node, defining)
+            if origin.donor is None:
+                return await node.session.adopter.find_initial_parameters(model_buffer)
+        return origin
 
     def _count_from(self, origin: Origin) -> None:
         """Begin to train with the run's counters that belong to this node's first parameters."""
