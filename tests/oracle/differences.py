@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -29,6 +30,10 @@ ODD_RATES = 0.03
 """Part of the steps that may have a rate from outside that window."""
 SKIPPED_STEPS = 8
 """Steps that a GradScaler skips in all starts of all scripts, whose samples the run may count or not."""
+
+FIXED_ORDERS = ("stream", "reader")
+LAG_S = 5.0
+"""Time by which a script that reads in a fixed order may be behind or ahead of the other, with its learning rate."""
 
 Difference = tuple[str, str]
 """Its kind, and a description."""
@@ -177,7 +182,10 @@ def _samples(trial: Trial) -> Iterator[Difference]:
     if habits.sampler in ("weighted", "random", "own generator", "stream", "reader"):
         batches = Counter(tuple(step["rows"]) for step in steps)
         batches -= Counter(tuple(step["rows"]) for step in _untold_steps(trial))
-        if (again := batches.total() - len(batches)) * BATCH > allowed:
+        again = batches.total() - len(batches)
+        if habits.sampler in FIXED_ORDERS:  # the script has no further batches for extra samples
+            again -= int(trained.total() * _extra_part(trial)) // (BATCH * habits.accumulation)
+        if again * BATCH > allowed:
             yield "samples", f"{again} batches were trained again"
         return
     if _extra_part(trial):  # no sample is drawn again before all others have been
@@ -226,6 +234,9 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
     if habits.joins != "auto" or depends_on_loss:
         return
     for name, notes in trial.nodes.items():
+        if habits.divides and habits.loop in FRAMEWORKS:
+            yield from _counted_steps(name, notes, expected)
+            continue
         rates = [step["rate"] for step in _of(_last_start(notes), "step")]
         is_restarted = len(_of(notes, "start")) > habits.ranks
         due = expected[-len(rates) :] if is_restarted and rates else expected
@@ -237,16 +248,37 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
             yield "own steps", f"{name} has the rate {rates[odd[0]]:.3g} for {due[odd[0]]:.3g} ({len(odd)} steps)"
 
 
+def _counted_steps(name: str, notes: Notes, expected: list[float]) -> Iterator[Difference]:
+    """Like `_own_steps`, for a Trainer with divided steps. It makes several steps under one `global_step`."""
+    steps = _of(_last_start(notes), "step")
+    if not (steps and _of(notes, "end")):
+        return
+    counted = list(dict.fromkeys(step["global_step"] for step in steps))
+    first = 0
+    if len(_of(notes, "start")) > 1:  # after its first step, Lightning jumps over those that the run has trained
+        counted = counted[1:] or counted
+        first = counted[0]
+    if counted != list(range(first, len(expected))):
+        yield "own steps", f"{name} has counted {counted}, one machine {len(expected)} steps"
+    elif odd := [one for one in steps if not math.isclose(one["rate"], expected[one["global_step"]], abs_tol=1e-12)]:
+        at = odd[0]["global_step"]
+        yield "own steps", f"{name} has the rate {odd[0]['rate']:.3g} for {expected[at]:.3g} at {at} ({len(odd)} steps)"
+
+
 def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:
     rates = [step["rate"] for step in _steps(trial) if step["rank"] == 0]
     window, odd = int(RATE_WINDOW * len(expected) / trial.habits.epochs) + 2, []
     *numbers, count = _whole_steps_before(trial)
-    for number, rate in zip(numbers, rates, strict=True):
+    times = [step["at"] for step in _steps(trial) if step["rank"] == 0]
+    for number, rate, made_at in zip(numbers, rates, times, strict=True):
         at = min(number * len(expected) // count, len(expected) - 1)
         first = last = at
         if _extra_part(trial):  # each step so far, and each one to come, counts between a half and one
             left = count - number
             first, last = max(number // 2, len(expected) - left), min(number, len(expected) - left // 2)
+        if trial.habits.divides and trial.habits.sampler in FIXED_ORDERS:
+            earliest, latest = numbers[bisect(times, made_at - LAG_S)], numbers[bisect(times, made_at + LAG_S) - 1]
+            first, last = min(first, earliest * len(expected) // count), max(last, latest * len(expected) // count)
         near = expected[max(0, min(first, at) - window) : max(last, at) + window + 1]
         if number >= len(expected):  # `_amount` limits the steps beyond the end, where a schedule may have reached 0
             near.append(0.0)
@@ -274,10 +306,16 @@ def _division(trial: Trial) -> Iterator[Difference]:
     steps = [note["shares"] for notes in trial.nodes.values() for note in _of(notes, "shares")]
     # One machine has short steps, too, at the ends of its epochs.
     divided = [shares for shares in steps if shares not in alone]
-    if odd := [one for one in divided if any(abs(share * len(one) - sum(whole)) > 1e-4 for share in one)]:
+    if odd := [one for one in divided if not _shares_step(one, whole)]:
         yield "gradient", f"{len(odd)} steps have weights such as {odd[0]}, one machine {whole}"
     if len(divided) < len(steps) / 2 and trial.habits.event == "none":
         yield "division", f"only {len(divided)} of {len(steps)} steps were divided"
+
+
+def _shares_step(shares: list[float], whole: list[float]) -> bool:
+    """Return whether the drawn micro-batches share a step equally. One that must be real stands only for itself."""
+    drawn = [share for share in shares if not math.isclose(share, whole[0], abs_tol=1e-4)] or shares
+    return abs(sum(shares) - sum(whole)) <= 1e-4 * len(whole) and max(drawn) - min(drawn) <= 1e-4
 
 
 def _passes(trial: Trial) -> Iterator[Difference]:

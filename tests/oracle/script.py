@@ -73,13 +73,14 @@ class ReadsAhead:
 def updates(optimizer):
     return sum(int(state["step"]) for state in optimizer.state.values())
 
-taken, before = [], {}
+taken, before, counting = [], {}, []
 def began(optimizer, *_):
     before.update(updates=updates(optimizer), rate=optimizer.param_groups[0]["lr"])
 def stepped(optimizer, *_):
     if optimizer.param_groups[0].get("noted"):
         changed = updates(optimizer) > before["updates"]
-        note("step", rows=taken[:], rate=before["rate"], changed=changed, random=torch.rand(()).item())
+        counted = {"global_step": count() for count in counting}
+        note("step", rows=taken[:], rate=before["rate"], changed=changed, random=torch.rand(()).item(), **counted)
         taken.clear()
         time.sleep(pause * ACCUMULATION * WORKS_AFTER_STEP)
 torch.optim.optimizer = sys.modules["torch.optim.optimizer"]
@@ -157,6 +158,7 @@ class Own(Trainer):
     def get_train_dataloader(self):
         return self.accelerator.prepare(LOADER)
     def create_optimizer(self, *_):
+        counting[:] = [lambda: self.state.global_step]
         self.optimizer = adam(self.model)
         return self.optimizer
 
@@ -187,6 +189,7 @@ class Net(LightningModule):
     def validation_step(self, batch):
         note("epoch", validated=len(batch[0]))
     def configure_optimizers(self):
+        counting[:] = [lambda: self.trainer.global_step]
         optimizer, STEPS = adam(self), self.trainer.estimated_stepping_batches
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": SCHEDULER, "interval": INTERVAL}}
 
