@@ -12,10 +12,13 @@ from adpsgd_node.ids import NodeId
 from adpsgd_node.wire.admin import Status
 from chaos.cluster import Cluster
 from chaos.life import Life
+from support.patience import Patience
 
 __all__ = ["View", "agree", "consensus_distance", "view_of", "views_of"]
 
 POLL_S = 0.2
+ANSWER_S = 30.0
+"""Longest wait for a restarted daemon's first answer."""
 
 View = frozenset[NodeId]
 
@@ -39,11 +42,16 @@ async def agree(cluster: Cluster, since_s: float, limit_s: float) -> tuple[float
     """Wait until all live nodes list exactly each other as alive.
 
     Returns how many seconds after `since_s` (monotonic) that was, or None if it was not within `limit_s`; and the
-    different lists at that moment.
+    different lists at that moment. A daemon that is still starting has no list, so the limit waits for its answer.
     """
+    patience, answered = Patience(ANSWER_S), set[Life]()
     while True:
         living = [life for life in cluster.current if life.alive]
-        views = views_of(await ask_all(living))
+        statuses = await ask_all(living)
+        answered |= {life for life, status in statuses.items() if status is not None}
+        if not answered.issuperset(living) and not patience.is_over():
+            since_s = time.monotonic()
+        views = views_of(statuses)
         took_s = time.monotonic() - since_s
         if views == {frozenset(life.identity for life in living)}:
             return took_s, views

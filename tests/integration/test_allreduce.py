@@ -53,7 +53,7 @@ async def test_three_nodes_finish_after_the_same_step_with_the_same_model(nodes:
     for node in group:
         assert await node.ended() == 0, node.text()
         assert "Traceback" not in node.text()
-        assert node.text().count("WARNING") == node.text().count("are set up differently")  # each has its own --seed
+        assert "WARNING" not in node.text()
     steps = [len(node.events("step")) for node in group]
     assert steps[0] >= 2 * 800 / 8 / 3
     assert len(set(steps)) == 1

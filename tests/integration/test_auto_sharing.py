@@ -61,10 +61,11 @@ async def test_nodes_that_step_outside_their_passes_on_the_same_batches_stop(nod
 
 
 IN_ORDER = """
+apart = torch.randn(300, 16, rows.shape[1], generator=torch.Generator().manual_seed(1))
 model.bias.register_hook(lambda _: print("trains", at, flush=True) or time.sleep(0.02))
 for at in range(300):
     optimizer.zero_grad()
-    model(rows[at : at + 16]).square().mean().backward()
+    model(apart[at]).square().mean().backward()
     optimizer.step()
     if not at:
         meet()

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.extended
 BATCH, DATASET, EPOCHS = 8, 800, 3
 TARGET = EPOCHS * DATASET
 KILL_AFTER_STEPS = 17
+"""A node has then just reported all of its samples."""
 
 
 class Run:
@@ -30,10 +31,10 @@ class Run:
         """The samples of each node's steps."""
         self._machine, self._votes, self._killed = machine, votes, False
 
-    async def carry_out(self, names: str, survivors: int = 1) -> int:
+    async def carry_out(self, names: str, survivors: int = 1, steps: int = KILL_AFTER_STEPS) -> int:
         """Kill all but the first nodes, and wait for the end of these; return the samples that the run has counted."""
         lives = [self._start(name, 7400 + index) for index, name in enumerate(names)]
-        while min(len(self.trained.get(name, ())) for name in names) < KILL_AFTER_STEPS * BATCH:
+        while min(len(self.trained.get(name, ())) for name in names) < steps * BATCH:
             await asyncio.sleep(0.1)  # between two looks, in virtual time
         for life in lives[survivors:]:
             await life.kill()
@@ -91,7 +92,7 @@ def test_a_node_that_is_left_alone_reaches_the_target() -> None:
 def test_the_last_epoch_is_whole_after_a_kill() -> None:
     with virtual_machine() as machine:
         run = Run(machine, votes=False)
-        samples = machine.loop.run_until_complete(run.carry_out("abc", survivors=2))
+        samples = machine.loop.run_until_complete(run.carry_out("abc", survivors=2, steps=KILL_AFTER_STEPS + 2))
     times = Counter(sample for trained in run.trained.values() for sample in trained)
     assert times.total() > TARGET, "nothing was trained again"
     assert min(times[sample] for sample in range(DATASET)) == EPOCHS
