@@ -42,12 +42,18 @@ class DisplacedFiles:
         self._room_bytes = MAX_COPIED_BYTES
         self._not_kept: dict[str, tuple[list[int], str]] = {}
         """The stamp of each file that could not be kept while the script catches up, and the reason."""
+        self._of_setup: set[str] = set()
         self._models = self._others = 0
         self._rivals: dict[str, list[Path]] = {}
         self._uncompared: dict[str, Path] = {}
 
-    def keep_in_catching_up(self, path: str, change: Change) -> None:
-        """Keep a file until `settle` decides whether the script had anything to catch up with."""
+    def keep_in_catching_up(self, path: str, change: Change, *, is_of_setup: bool = False) -> None:
+        """Keep a file until `settle` decides whether the script had anything to catch up with.
+
+        is_of_setup: whether the script has saved the file before its training, so that it holds none of the run's.
+        """
+        if is_of_setup:
+            self._of_setup.add(path)
         try:
             self.of_catching_up.append((path, self._keep(path, change)))
         except OSError as error:
@@ -143,7 +149,7 @@ class DisplacedFiles:
             )
 
     def _name_kept(self, entries: list[tuple[str, Path]]) -> None:
-        models = [(path, kept) for path, kept in entries if is_model(str(kept))]
+        models = [(path, kept) for path, kept in entries if path not in self._of_setup and is_model(str(kept))]
         path, kept = (models or entries)[0]
         (self._problems if models else self.notes).append(
             f"the script has replaced or removed {_and_others(path, len(entries))} while it caught up with the run. "

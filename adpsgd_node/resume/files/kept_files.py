@@ -563,7 +563,7 @@ class KeptFiles:
         if self._is_catching_up:
             is_temporary = not (writes or self.knows_origin(path) or is_model(path))  # as of a compiler
             if not is_temporary:
-                self.displaced.keep_in_catching_up(path, change)
+                self.displaced.keep_in_catching_up(path, change, is_of_setup=self._is_of_setup(path))
             return
         if is_first_change and path in self.of_unknown_scores:
             self.displaced.keep_inherited(path, change, writes=writes, may_be_best=True)
@@ -591,8 +591,11 @@ class KeptFiles:
             return path in self.earlier and _time_of(path) < self.snapshot_ns
         if path in self.earlier:
             return self.snapshot_ns > 0
-        is_of_setup = path in self.record.before_training and not is_model(path)
-        return is_of_setup and _time_of(path) <= self.record.setup_ended_ns
+        return self._is_of_setup(path) and not is_model(path)
+
+    def _is_of_setup(self, path: str) -> bool:
+        """Return whether a file is as an earlier start has written it before its training."""
+        return path in self.record.before_training and _time_of(path) <= self.record.setup_ended_ns
 
     def _read_own(self) -> None:
         """Note the versions of the files that the script has finished writing."""
