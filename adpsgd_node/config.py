@@ -31,6 +31,7 @@ __all__ = [
     "JOIN_VARIABLE",
     "REPEATED_VARIABLE",
     "SCRIPT_FOLDER_VARIABLE",
+    "WRITER_VARIABLE",
     "Setting",
     "auto_options",
     "child_environment",
@@ -52,6 +53,7 @@ __all__ = [
     "trainer_fd",
     "trainer_socket",
     "wants_color",
+    "writer_names",
 ]
 
 ENVIRONMENT_PREFIX = "ADPSGD_"
@@ -63,6 +65,8 @@ REPEATED_VARIABLE = "_ADPSGD_REPEATED"
 """Set for a script whose run has begun before this start of the node, or is finished."""
 SCRIPT_FOLDER_VARIABLE = "_ADPSGD_SCRIPT_FOLDER"
 """Carries the folder in which a node keeps its script's files, as the script may clear them before it joins."""
+WRITER_VARIABLE = "_ADPSGD_WRITER"
+"""Carries a word for the run and one for the node, by which unchanged scripts in one folder tell each other apart."""
 
 _CONFIG = "ADPSGD_CONFIG"
 _TRAINER_FD = "ADPSGD_TRAINER_FD"
@@ -258,6 +262,12 @@ def script_folder(environ: Mapping[str, str] | None = None, *, any_rank: bool = 
     """
     text = (os.environ if environ is None else environ).get(SCRIPT_FOLDER_VARIABLE)
     return Path(text) if text and (any_rank or not launched_rank(environ)[0]) else None
+
+
+def writer_names(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
+    """Return the two words of `WRITER_VARIABLE`; they are empty unless a node has started this process."""
+    run, _, node = (os.environ if environ is None else environ).get(WRITER_VARIABLE, "").partition(" ")
+    return run, node
 
 
 def is_launched(environ: Mapping[str, str] | None = None) -> bool:

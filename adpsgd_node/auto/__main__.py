@@ -35,7 +35,7 @@ from adpsgd_node.auto.lost_features import LOST
 from adpsgd_node.config import is_repeated, script_folder
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.resume.files.config_files import CONFIG_FILES
-from adpsgd_node.resume.files.file_watch import WATCHED, watch_files
+from adpsgd_node.resume.files.file_watch import WATCHED, share_files, watch_files
 from adpsgd_node.system.given_seeds import GIVEN
 from adpsgd_node.system.library_names import lacking_behind
 from adpsgd_node.system.patches import Patch
@@ -64,6 +64,7 @@ def main() -> None:
     _watch_imports(run, patches=follows)
     watch_files(script_folder())
     if follows:
+        share_files(sys.argv[0])
         children.watch_children()
         rewriting.rewrite_imports()
         rewriting.rewrite_main_files()

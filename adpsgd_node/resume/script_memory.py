@@ -363,6 +363,9 @@ class ScriptMemory:
             self._note_first_best()
         if self._older_setup is not None and point.epoch >= self._older_setup.epoch:
             self._restore_older_setup(self._older_setup, point)
+        if (shared := WATCHED.shared) is not None:
+            shared.has_past |= self.has_past or point.has_resumed
+            shared.has_skipped |= skips
         if files is not None and self.is_catching_up:
             self._restore_if_due(files, point, trains=trains, skips=skips)
         if files is None:  # nothing is stored, so there is nothing to catch up with
@@ -719,6 +722,8 @@ class ScriptMemory:
         was_catching_up = self.is_catching_up
         self._note_run(files)
         files.release(keep=files.created if may_be_results else self._replayed_best.paths)
+        if was_catching_up and not self._has_finished:
+            WATCHED.training_began()
         self._phase = Phase.TRAINING
         if self._folders is not None and not self._of_trainer:
             self._folders.fill()
@@ -826,6 +831,8 @@ class ScriptMemory:
     def close(self, *, finished: bool) -> None:
         """Note that the node has detached. A script that still repeats its loop may go on writing false files."""
         self._has_finished = finished
+        if WATCHED.shared is not None:
+            WATCHED.shared.training_ended()
         self.is_watching = self.is_catching_up
         if (files := self._files) is None:
             return

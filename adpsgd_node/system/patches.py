@@ -68,6 +68,11 @@ class Patch(enum.Enum):
         "`fileno` and `close` of open files",
         "keep the script's files through a restart, and note the last save",
     )
+    SHARED_FILES = (
+        Scope.AUTO,
+        "`os.stat`, and `write` of open text files, in a folder that several nodes share",
+        "show the script its own copy of a file that another node's script writes",
+    )
     NO_OP_STEP = (
         Scope.ALL,
         "the body of an optimizer's step, which is the `cell_contents` of torch's wrapper",

@@ -11,7 +11,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from adpsgd_node.config import AUTO_VARIABLE, REPEATED_VARIABLE, SCRIPT_FOLDER_VARIABLE, child_environment, join_text
+from adpsgd_node.config import (
+    AUTO_VARIABLE,
+    REPEATED_VARIABLE,
+    SCRIPT_FOLDER_VARIABLE,
+    WRITER_VARIABLE,
+    child_environment,
+    join_text,
+)
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
@@ -22,6 +29,7 @@ from adpsgd_node.daemon.run.next_commands import PREFIX_VARIABLE
 from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.daemon.script.identity import script_digest
 from adpsgd_node.daemon.script.process_tree import handles_signal
+from adpsgd_node.daemon.script.project import writer_of
 from adpsgd_node.daemon.script.script import Script, with_hash_seed
 from adpsgd_node.daemon.script.script_output import NamedSink
 from adpsgd_node.daemon.script.supervise import (
@@ -111,6 +119,8 @@ class ScriptRunner:
         environment = child_environment(overrides=size_variables(prefix_columns))
         if self._config.trainer.auto:
             environment[AUTO_VARIABLE] = self._config.trainer.auto_options.encode()
+            address = self._node.session.membership.swim.self_member.address
+            environment[WRITER_VARIABLE] = writer_of(self._config, address)
         environment[SCRIPT_FOLDER_VARIABLE] = str(self._node.checkpointing.folder.absolute() / SCRIPT_FOLDER)
         environment.pop(PREFIX_VARIABLE, None)
         typed = shlex.split(environment.pop(TYPED_VARIABLE, "")) or sys.argv[1:]

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import secrets
 from collections.abc import Iterable, Sequence
 
 from adpsgd_node.core.joining.project_code import MAX_FILES, ProjectCode, is_valid_path
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.script.identity import project_script
+from adpsgd_node.ids import Address
+from adpsgd_node.settings.address import split_address
 from adpsgd_node.system.source_files import python_files, source_digests
 
 
@@ -22,6 +25,17 @@ def code_key(config: NodeConfig) -> bytes:
 
         secret = read_keys(config.network.key_file)[0].private.private_numbers().private_value
     return hashlib.sha256(f"adpsgd code digests/{config.run}/{secret:x}".encode()).digest()
+
+
+def writer_of(config: NodeConfig, address: Address) -> str:
+    """Return the value of `WRITER_VARIABLE` for the node at an address. Raises what `code_key` raises.
+
+    A script writes before its node knows the run. Separate runs of one name have other keys, or else other ports.
+    """
+    ports = (split_address(one)[1] for one in config.network.seeds or (address,))
+    port = min(ports) if config.network.key_file is None else 0
+    run = hashlib.sha256(code_key(config) + f"writer/{port}".encode()).hexdigest()[:16]
+    return f"{run} {secrets.token_hex(8)}"
 
 
 def folder_code(command: Sequence[str], names: Iterable[str] | None = None) -> ProjectCode:

@@ -16,5 +16,6 @@ Two invariants hold, and the first has priority:
 - `model_files` recognizes saved models.
 - `withdrawn_files` helps a script that counts on a file which its replay had created.
 - `earlier_folders` copies the earlier files for a script that writes to a new folder at each start.
+- `shared_files` lets one script write a file in a folder that nodes share, and `file_claims` decides which.
 - `config_files` finds the script's configuration among the files that it reads.
 """

@@ -22,11 +22,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
 
-from adpsgd_node.config import script_folder
+from adpsgd_node.config import launched_rank, script_folder, writer_names
 from adpsgd_node.resume.files.aside_file import Change
+from adpsgd_node.resume.files.file_claims import FileClaims
 from adpsgd_node.resume.files.journal import put_all_back
 from adpsgd_node.resume.files.kept_files import KeptFiles
 from adpsgd_node.resume.files.open_files import OpenFile
+from adpsgd_node.resume.files.shared_files import SharedFiles
 from adpsgd_node.resume.training_folders import FIRST, later_numbers, script_folder_of, script_folders
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.system.source_files import is_installed
@@ -63,6 +65,7 @@ class FileWatch:
         self.before_save: list[Callable[[object], None]] = []
         """Each is called before the script writes a file that may be a checkpoint, with its content or None."""
         self.saves: Saves | None = None
+        self.shared: SharedFiles | None = None
         self.pid = 0
         """The process whose calls are reported. Forked workers inherit the replacements."""
         self._reporting: set[int] = set()
@@ -75,6 +78,9 @@ class FileWatch:
         self._report(lambda: self._announce_save(content))
         with contextlib.ExitStack() as call:
             self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
+            if draft := self._share(lambda: self.shared and call.enter_context(self.shared.saving(_real_path(target)))):
+                name = "f" if "f" in named else "filename"
+                given, named = ((content, draft, *given[2:]), named) if given[1:] else (given, named | {name: draft})
             result = save(*given, **named)
         if self.files is not None:
             self._report(self.files.saved)
@@ -86,6 +92,11 @@ class FileWatch:
     def open(self, open_: Callable[..., Any], /, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
         """Replace the built-in `open`."""
         files = self.files
+        if self.shared is not None and isinstance(mode, str) and (copy := self._copy_to_open(self.shared, file, mode)):
+            opened = open_(copy, mode, *given, **named)
+            if "r" not in mode:
+                self.shared.opened_copy(_real_path(file), opened)
+            return opened
         if not isinstance(mode, str) or set(mode).isdisjoint("wax+"):
             if files is not None and files.has_joined:
                 if files.protects:
@@ -118,10 +129,12 @@ class FileWatch:
 
     def rename(self, rename: Callable[..., None], /, src: Any, dst: Any, **folders: int | None) -> None:
         """Replace `os.replace` and `os.rename`."""
+        source, target = _named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd"))
+        if (shared := self.shared) is not None and self._share(lambda: shared.rename(source, target)):
+            return
         if self._is_ours():
             rename(src, dst, **folders)
             return
-        source, target = _named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd"))
         files = self.files
         if files is not None and source in files.withdrawn.files and not os.path.lexists(source):
             self._report(lambda: files.withdrawn.bring_back(source))  # as when the script rotates its checkpoints
@@ -141,6 +154,11 @@ class FileWatch:
 
     def remove(self, remove: Callable[..., None], /, path: Any, *, dir_fd: int | None = None) -> None:
         """Replace `os.remove` and `os.unlink`."""
+        if (shared := self.shared) is not None:
+            # `shutil.rmtree` gives a descriptor, and needs the folder empty.
+            change = shared.remove if dir_fd is None else shared.forget
+            if self._share(lambda: change(_named_path(path, dir_fd))):
+                return
         with contextlib.ExitStack() as call:
             found = self._report(lambda: self._change(call, _named_path(path, dir_fd), Change.UNLINK, writes=False))
             if not (found and self.files and self.files.is_gone_by_restart(found)):
@@ -193,6 +211,21 @@ class FileWatch:
         if not (self.files and self.files.is_gone_by_restart(_named_path(path, named.get("dir_fd")))):
             rmtree(path, *given, **named)
 
+    def stat(self, stat: Callable[..., os.stat_result], /, path: Any, **named: Any) -> os.stat_result:
+        """Replace `os.stat`, in which `os.path.exists` and the like end, once other scripts are in the folder."""
+        shared, is_named = self.shared, named.get("dir_fd") is None
+        return stat((shared and is_named and self._share(lambda: shared.to_read(_real_path(path)))) or path, **named)
+
+    def look_for_company(self) -> None:
+        if self.shared is not None and not self.shared.has_company and self.shared.look_for_company():
+            Patch.SHARED_FILES.put(os, "stat", _Patch(os, "stat", self.stat))
+
+    def training_began(self) -> None:
+        if self.shared is not None:
+            with self._never_failing():
+                self.look_for_company()
+                self.shared.training_began()
+
     def script_succeeded(self) -> None:
         """Keep the results of a script that has not joined, as its own checkpoint has left it nothing to train."""
         if self.files is not None and not self.files.has_joined:
@@ -210,6 +243,25 @@ class FileWatch:
         else:
             if path and self.files:
                 self.files.own.discard(path)
+
+    def _copy_to_open(self, shared: SharedFiles, file: Any, mode: str) -> str | None:
+        """Return the script's own copy of a file that another node's script writes; see `shared_files`."""
+        if "w" in mode or "a" in mode:
+            self._share(self.look_for_company)
+            return self._share(lambda: shared.to_write(_real_path(file), mode))
+        if not shared.has_company or "x" in mode or not isinstance(file, str | os.PathLike):
+            return None
+        # A data set may open many binary files, and each question to the locks is a call to the file server.
+        may_have_copy = "b" not in mode or os.path.basename(file) in shared.base_names
+        return self._share(lambda: shared.to_read(_real_path(file))) if may_have_copy else None
+
+    def _share(self, decide: Callable[[], Any]) -> Any:
+        """Return the result of `decide` if the present call is the script's own, even inside one of the node's."""
+        if threading.get_ident() in self._reporting or is_called_by_node(directly=True):
+            return None
+        with self._never_failing():
+            return decide()
+        return None
 
     def _is_ours(self) -> bool:
         return os.getpid() != self.pid or threading.get_ident() in self._reporting or is_called_by_node()
@@ -335,12 +387,17 @@ def _named_path(target: Any, folder: int | None) -> str:
     return ""
 
 
-def is_called_by_node() -> bool:
-    """Return whether the trainer is on this thread's stack, as when it writes a checkpoint or the final model."""
+def is_called_by_node(*, directly: bool = False) -> bool:
+    """Return whether the trainer is on this thread's stack, as when it writes a checkpoint or the final model.
+
+    directly: only if none of the script's own code lies between, such as its model's `forward`.
+    """
     frame = inspect.currentframe()
     while frame is not None:
         if (module := str(frame.f_globals.get("__name__"))).startswith(_OF_NODE) and module != __name__:
             return True
+        if directly and not (is_installed(path := frame.f_code.co_filename) or path.startswith("<")):
+            return False
         frame = frame.f_back
     return False
 
@@ -423,6 +480,25 @@ def watch_files(folder: Path | None) -> None:
     if folder is not None and WATCHED.files is None and _is_first_process(folder, holds=True):
         WATCHED.files = _recovered_files(folder)
     patch(os)
+
+
+def share_files(script: str) -> None:
+    """Let an unchanged script share its folder with those of other nodes. Call it after `watch_files`."""
+    (run, node), rank = writer_names(), launched_rank()[0]
+    if not run or (folder := script_folder(any_rank=True)) is None:
+        return
+
+    def adopt(path: str) -> None:
+        if WATCHED.files is not None:
+            WATCHED.files.adopt(path)
+
+    with contextlib.suppress(OSError):  # the file system has no locks
+        shared = SharedFiles(FileClaims(f"{run}/{rank}", node, os.getcwd(), script), folder, rank, adopt)
+        shared.has_past = WATCHED.files is not None and WATCHED.files.protects
+        if rank or WATCHED.files is not None:  # Lightning's further processes use the copies of the first
+            shared.clear()
+        WATCHED.shared = shared
+        WATCHED.look_for_company()
 
 
 def watch_until_join() -> None:
