@@ -243,6 +243,8 @@ class Loop:
         self.memory = ScriptMemory(self._memory_host())
         self.agreement = Agreements(host.agreement, self.on_all_ranks)
         self.uses: UseWatcher | None = None
+        self.restore_final_tensors: Callable[[], None] | None = None
+        """Undoes what an iteration after the node's end does to the tensors of `ChangedTensors`."""
         """None if the nodes agree only after each pass, or never."""
         self._awaits_pass_end = False
         """Whether an agreement may follow the training pass."""
@@ -668,6 +670,8 @@ class Loop:
 
     def end_step(self) -> int:
         """Count the round that has ended, and return the samples that it adds to the run."""
+        if self.restore_final_tensors is not None:
+            self.restore_final_tensors()
         if self.steps.is_dry:
             if self._skips_step:  # the step was to be computed, but has had no batch of its own
                 self._skips_step = False

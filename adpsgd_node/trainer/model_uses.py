@@ -29,17 +29,22 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 
 from adpsgd_node.checkpoint.models.kept_file import (
     AVERAGE_FILE,
     BUFFERS_FILE,
+    CHANGED_FILE,
     COPIES_FOLDER,
     FETCHED_FILE,
+    OWN_CHANGED_FILE,
     kept_folder,
     name_of,
+    read_changed,
     read_vector,
+    write_changed,
     write_vector,
 )
 from adpsgd_node.core.agreement.message import MAX_KEPT, ROUNDS_AT_POSITION, KeptModel, is_of_average, round_at
@@ -48,6 +53,7 @@ from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.source.frames import script_frames
 from adpsgd_node.trainer.agreement.borrowed_buffers import BorrowedBuffers
+from adpsgd_node.trainer.agreement.changed_tensors import ChangedTensors
 from adpsgd_node.trainer.agreement.flat_weights import Counterparts, fill, flattened
 from adpsgd_node.trainer.agreement.kept_models import FIRST, UNAGREED, KeptModels
 from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
@@ -128,7 +134,9 @@ class ModelUses:
         self._has_first = self._kept is None or any(self._kept.has_first(of_average=kind) for kind in (False, True))
         """Whether nothing is to be kept of a validation that the script makes alone."""
         self._borrowed = BorrowedBuffers()
+        self._changed = ChangedTensors(() if self._kept is None else host.frozen)
         self.has_common_buffers = False
+        self._agreement.before_round = self._offer_changed
         self._agreement.on_agreed.append(self._borrow_buffers)
         ITERATIONS.on_use = self._on_use
 
@@ -330,16 +338,26 @@ class ModelUses:
         self._announce(number + 1)
         return steps
 
+    def _offer_changed(self) -> None:
+        if self._kept is not None:
+            with contextlib.suppress(OSError):  # checkpoints report a full disk
+                write_changed(self._kept.folder / OWN_CHANGED_FILE, self._changed.encoded())
+
     def _borrow_buffers(self, agreed: AgreedModel) -> None:
-        """Complete an agreed model by the buffers of the round's root. The final model keeps them."""
+        """Complete an agreed model by the root's tensors that are not averaged. The final model keeps them."""
         own = [entry for entry in self._replica.exchanged if entry.own]
-        if self._kept is None or agreed.nodes < 2 or not own:
+        if self._kept is None or agreed.nodes < 2:
             return
         *starts, size = itertools.accumulate((math.prod(entry.spec.shape) for entry in own), initial=0)
         with contextlib.suppress(CheckpointError):  # the script has removed the node's folder
-            self._borrowed.borrow(own, starts, read_vector(self._kept.folder / BUFFERS_FILE, size))
+            values = read_vector(self._kept.folder / BUFFERS_FILE, size) if size else np.empty(0, np.float32)
+            self._borrowed.borrow(own, starts, values)
+            frozen = list(self._changed.decoded(read_changed(self._kept.folder / CHANGED_FILE)))
+            self._borrowed.borrow_frozen(frozen)
             if agreed.is_final:
                 self._borrowed.keep()
+                if frozen:  # the script's last iteration may be yet to come
+                    self._loop.restore_final_tensors = lambda: BorrowedBuffers().borrow_frozen(frozen)
                 self.has_common_buffers = all(entry.current().shape == entry.spec.shape for entry in own)
 
     def _agree_on_average(self, number: int, weights: Counterparts, rounds_left: int | None) -> int:
@@ -391,17 +409,21 @@ class ModelUses:
     def _keep(self, model: KeptModel | None, weights: Counterparts) -> None:
         if self._kept is not None and model is not None:
             site = seed_of(repr([(frame.f_code.co_name, frame.f_lineno) for frame in script_frames()]))
-            self._kept.keep(model, f"{site:x}", lambda: self._values(weights))
+            self._keep_for(f"{site:x}", model, weights)
 
     def _keep_validated(self, pause: _Pause, weights: Counterparts) -> None:
         """Keep a model that a late script needs although no script may save it."""
         if self._kept is None or (model := pause.had[bool(weights)]) is None:
             return
         if not self._kept.has_first(of_average=bool(weights)):
-            self._kept.keep(model, FIRST, lambda: self._values(weights))
+            self._keep_for(FIRST, model, weights)
             self._has_first = True
         if pause.lacks_nodes:
-            self._kept.keep(model, UNAGREED, lambda: self._values(weights))
+            self._keep_for(UNAGREED, model, weights)
+
+    def _keep_for(self, site: str, model: KeptModel, weights: Counterparts) -> None:
+        assert self._kept is not None, "the callers have checked that"
+        self._kept.keep(model, site, lambda: self._values(weights), bytes if weights else self._changed.encoded)
 
     def _values(self, weights: Counterparts) -> Vector:
         return flattened(self._replica.exchanged, weights, self._starts, self._layout.elements)
@@ -450,6 +472,7 @@ class ModelUses:
                 with contextlib.suppress(CheckpointError):  # the daemon has just read that file
                     values = read_vector(self._kept.folder / name, self._layout.elements)
                     self._borrowed.borrow(self._replica.exchanged, self._starts, values)
+                    self._borrowed.borrow_frozen(self._changed.decoded(read_changed(self._kept.folder / name)))
         if is_shown:
             pause.had[is_average] = model
             loop.memory.has_true_score = model is None or model.round < round_at(pause.position + 1)

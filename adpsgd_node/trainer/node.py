@@ -794,6 +794,7 @@ class Node:
             uninterrupted=lambda: self._exit_handlers.uninterrupted(),
             set_batch_counters=self._frozen.set_batch_counters,
             batch_count=self._frozen.batch_count,
+            frozen=self._frozen.compared,
         )
 
     def _progress(self) -> Progress:

@@ -161,11 +161,19 @@ async def test_each_validated_model_is_the_same_bit_for_bit_also_the_last(nodes:
     assert_alike(group, "seen")
 
 
+NOT_AVERAGED = {
+    "whole numbers": 'net.register_buffer("seen", torch.zeros(2, dtype=torch.long))',
+    "floats": 'net.register_buffer("seen", torch.zeros(2))',
+    "a frozen parameter": "net.seen = nn.Parameter(torch.zeros(2), requires_grad=False)",
+}
+
+
 @pytest.mark.slow
-async def test_a_buffer_that_is_not_averaged_is_one_nodes_only_while_the_scripts_validate(nodes: Nodes) -> None:
-    counting = """
-net.register_buffer("seen", torch.zeros(2))
-net.register_forward_hook(lambda *_: net.seen["ab".index(NAME)].add_(1).sum() and None)
+@pytest.mark.parametrize("kind", NOT_AVERAGED)
+async def test_a_tensor_that_is_not_averaged_is_one_nodes_only_while_the_scripts_validate(nodes: Nodes, kind) -> None:
+    counting = f"""
+{NOT_AVERAGED[kind]}
+net.register_forward_hook(lambda *_: net.seen.data["ab".index(NAME)].add_(1).sum() and None)
 """
     loop = EPOCHS.replace(
         "    train()\n", "    train()\n    tell('others', int(net.seen['ba'.index(NAME)] * (epoch < 3)))\n"
@@ -175,7 +183,7 @@ net.register_forward_hook(lambda *_: net.seen["ab".index(NAME)].add_(1).sum() an
     assert_alike(group, "seen")
     # A node that joins copies the count of the other's first step.
     assert [max(told(node, "others")) <= 1 for node in group] == [True, True]
-    assert not [line for node in group for line in warnings_of(node)]
+    assert not [line for node in group for line in warnings_of(node) if "changes frozen parameters" not in line]
 
 
 @pytest.mark.slow

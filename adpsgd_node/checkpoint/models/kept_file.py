@@ -2,6 +2,8 @@
 
     script-state/kept-models/SCHEMA/ROUND-STEPS.npy
 
+The vector may be followed by a safetensors file with the other tensors that training has changed.
+
 The script writes these files, and the daemon sends them to nodes that have missed their validations.
 """
 
@@ -28,6 +30,9 @@ and a moving average on which the nodes agree."""
 
 BUFFERS_FILE = "buffers.npy"
 """Has the buffers that nodes do not average, one after the other, as the root of the latest agreement has them."""
+OWN_CHANGED_FILE, CHANGED_FILE = "own-changed.safetensors", "changed.safetensors"
+"""The tensors outside the vector that training has changed: this script's, and those of the latest agreement's root."""
+MAX_CHANGED_BYTES = 17 << 20
 COPIES_FOLDER = "of-peers"
 """Holds the peers' models for a script that is still catching up when the run ends."""
 
@@ -56,11 +61,30 @@ def mark_present(buffer: NDArray[np.float32]) -> None:
     buffer[buffer == 0] = -0.0
 
 
-def write_vector(path: Path, values: NDArray[np.float32]) -> None:
+def write_vector(path: Path, values: NDArray[np.float32], changed: bytes = b"") -> None:
     """Replace a file. Raises `OSError`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with write_atomically(path, path.with_suffix(".part")) as file:
         np.save(file, values, allow_pickle=False)
+        file.write(changed)
+
+
+def write_changed(path: Path, changed: bytes) -> None:
+    """Replace `OWN_CHANGED_FILE` or `CHANGED_FILE`. Without such tensors, there is no file. Raises `OSError`."""
+    path.unlink(missing_ok=True)
+    if changed:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(changed)
+
+
+def read_changed(path: Path) -> bytes:
+    """Return the content of one of these files, or what follows the vector of a model; empty if there is none."""
+    with contextlib.suppress(OSError, ValueError), path.open("rb") as file:
+        if path.suffix == ".npy":
+            vector = np.lib.format.open_memmap(path, mode="r", max_header_size=MAX_HEADER_BYTES)
+            file.seek(vector.offset + vector.nbytes)
+        return file.read(MAX_CHANGED_BYTES)
+    return b""
 
 
 def read_vector(path: Path, elements: int) -> NDArray[np.float32]:

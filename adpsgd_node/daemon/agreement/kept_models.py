@@ -14,6 +14,7 @@ import numpy as np
 from adpsgd_node.checkpoint.models.kept_file import (
     COPIES_FOLDER,
     FETCHED_FILE,
+    MAX_CHANGED_BYTES,
     MAX_HEADER_BYTES,
     kept_folder,
     models_in,
@@ -141,7 +142,7 @@ class KeptModels:
         context = self._context
         await in_thread(lambda: _make_room(path))
         request = FetchRequest(PROTOCOL_VERSION, context.run_id, layout.schema, kept=model.round)
-        most_bytes = MAX_HEADER_BYTES + ELEMENT_BYTES * layout.elements
+        most_bytes = MAX_HEADER_BYTES + ELEMENT_BYTES * layout.elements + MAX_CHANGED_BYTES
         await fetch_file(context.transport, call_address(peer), request, path, most_bytes)
         if not await in_thread(lambda: bool(np.isfinite(read_vector(path, layout.elements)).all())):
             raise WireError("its values are not finite")

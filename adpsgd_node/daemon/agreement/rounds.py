@@ -86,6 +86,7 @@ class Rounds:
         self._averaging: asyncio.Task[None] | None = None
         self._conclusion: Conclude | None = None
         self._given: Vector | None = None
+        self._changed_tensors = b""
         self._changed = Watch()
         self._log = EventLog("agreement")
 
@@ -111,9 +112,9 @@ class Rounds:
         """Announce the round toward which the script trains. This also ends a round that is under way."""
         self._participant.post(PassChanged(number, schema, or_later))
 
-    async def take_part(self, arrived: Arrived, given: Vector | None = None) -> Conclude:
-        """Take part in a round. If the nodes agree, `transfer` has their mean. given: see `TreeAverage`."""
-        self._conclusion, self._given = None, given
+    async def take_part(self, arrived: Arrived, given: Vector | None = None, changed: bytes = b"") -> Conclude:
+        """Take part in a round. If the nodes agree, `transfer` has their mean. given, changed: see `TreeAverage`."""
+        self._conclusion, self._given, self._changed_tensors = None, given, changed
         self._participant.post(arrived)
         await self._changed.until(lambda: self._conclusion is not None)
         assert self._conclusion is not None, "just awaited"
@@ -122,6 +123,7 @@ class Rounds:
     def forget(self) -> None:
         """Free the memory of the last mean, once the children have it, too."""
         self.transfer = self._given = None
+        self._changed_tensors = b""
 
     # What peers ask
 
@@ -198,7 +200,13 @@ class Rounds:
         assert engine.averager is not None, "a script has arrived"
         try:
             transfer = TreeAverage(
-                place, average.until, engine.model_buffer, engine.averager, self._context.throttle, self._given
+                place,
+                average.until,
+                engine.model_buffer,
+                engine.averager,
+                self._context.throttle,
+                self._given,
+                self._changed_tensors,
             )
             self.transfer = transfer
             self._changed.notify()

@@ -7,7 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from adpsgd_node.checkpoint.models.kept_file import AVERAGE_FILE, BUFFERS_FILE, read_vector, write_vector
+from adpsgd_node.checkpoint.models.kept_file import (
+    AVERAGE_FILE,
+    BUFFERS_FILE,
+    CHANGED_FILE,
+    OWN_CHANGED_FILE,
+    read_changed,
+    read_vector,
+    write_changed,
+    write_vector,
+)
 from adpsgd_node.core.agreement.budget import Allowance
 from adpsgd_node.core.agreement.message import (
     CALL_S,
@@ -134,6 +143,8 @@ class ScriptRequests:
                 await in_thread(lambda: write_vector(path, transfer.mean))
             elif (buffers := transfer.buffers()).size:
                 await in_thread(lambda: write_vector(path.with_name(BUFFERS_FILE), buffers))
+            if not is_average:
+                await in_thread(lambda: write_changed(path.with_name(CHANGED_FILE), transfer.changed_tensors or b""))
         except OSError:  # checkpoints report a full disk
             return False
         return is_average or await transfer.take(is_awaited)
@@ -169,7 +180,8 @@ class ScriptRequests:
         except CheckpointError:
             table.outcome = Outcome.MISSED
             return
-        concluded = await self._rounds.take_part(arrived, average)
+        changed = await in_thread(lambda: read_changed(path.with_name(OWN_CHANGED_FILE))) if average is None else b""
+        concluded = await self._rounds.take_part(arrived, average, changed)
         place, transfer = concluded.place, self._rounds.transfer
         table.outcome, table.waited_s = concluded.outcome, concluded.waited_s
         table.key, table.nodes, table.steps = place.key, place.nodes, place.steps

@@ -2,7 +2,8 @@
 
 Each chunk goes on as soon as it is complete, so both directions are busy at once, and the depth of the tree adds little
 time. One vector has the sum of a chunk, and later its mean. Only the root divides, so all nodes get the same bytes.
-The buffers that nodes do not average are zeros in each sum, and have the root's values in the mean.
+The buffers that nodes do not average are zeros in each sum, and have the root's values in the mean. The root's other
+changed tensors follow the mean, as bytes that only the scripts read.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from typing import Any
 
 import numpy as np
 
-from adpsgd_node.checkpoint.models.kept_file import mark_present
+from adpsgd_node.checkpoint.models.kept_file import MAX_CHANGED_BYTES, mark_present
 from adpsgd_node.core.agreement.message import Place
 from adpsgd_node.daemon.exchange.chunk_averager import ChunkAverager
 from adpsgd_node.daemon.exchange.throttle import Throttle
-from adpsgd_node.daemon.joining.transfer import ChunkStream
+from adpsgd_node.daemon.joining.transfer import PART_BYTES, ChunkStream
 from adpsgd_node.daemon.runtime.task import Watch, end
 from adpsgd_node.errors import StreamBrokenError, WireError
 from adpsgd_node.ids import NodeId
@@ -43,12 +44,15 @@ class TreeAverage:
         averager: ChunkAverager,
         throttle: Throttle,
         given: Vector | None = None,
+        changed_tensors: bytes = b"",
     ) -> None:
         """until: the loop time at which the transfer is broken off. Raises `MemoryError`.
 
-        given: is averaged in place of the node's model.
+        given: is averaged in place of the node's model. changed_tensors: this node's; only the root's count.
         """
         self._given = given
+        self.changed_tensors = changed_tensors if place.parent is None else None
+        """The root's, once `run` has returned."""
         self.place = place
         self.model_buffer = model_buffer
         self.sent_bytes = 0
@@ -85,7 +89,7 @@ class TreeAverage:
         self._connected.add(child)
         try:
             async with asyncio.timeout_at(self._until):
-                await _together(self._add_child(child, stream), self._send(stream, lambda: self._averaged))
+                await _together(self._add_child(child, stream), self._send_mean(stream))
         except BaseException as error:
             if self._added[child] < len(self._chunks):  # no node can get the mean, so none should wait for it
                 self.break_off()
@@ -168,7 +172,8 @@ class TreeAverage:
         stream, has_ended = await open_parent(), False
 
         async def send_sum() -> None:
-            await self._send(stream, self._summed)
+            await self._send(out := ChunkStream(stream), self._summed)
+            await out.send_trailer()
             await stream.end()
 
         try:
@@ -188,7 +193,8 @@ class TreeAverage:
             if chunk >= self._summed():
                 raise WireError(f"the mean of chunk {chunk} came before this node had sent its sum")
             self._set_mean(chunk, mean)
-        await means.receive_trailer()
+        self.changed_tensors = await means.receive_rest(len(self._chunks), MAX_CHANGED_BYTES)
+        self._changed.notify()
 
     def _set_mean(self, chunk: int, mean: Vector) -> None:
         own = self._own(chunk)
@@ -205,16 +211,24 @@ class TreeAverage:
     async def _receive(self, stream: ChunkStream, chunk: int) -> Vector:
         return np.frombuffer(await stream.receive_chunk(chunk, self._part(chunk).nbytes), np.float32)
 
-    async def _send(self, stream: Stream, complete: Callable[[], int]) -> None:
+    async def _send_mean(self, stream: Stream) -> None:
+        await self._send(out := ChunkStream(stream), lambda: self._averaged)
+        await self._wait_for(0, lambda: self.changed_tensors is not None)
+        data = memoryview(self.changed_tensors or b"")
+        for index, start in enumerate(range(0, len(data), PART_BYTES), len(self._chunks)):
+            await self._send_part(out, index, data[start : start + PART_BYTES])
+        await out.send_trailer()
+
+    async def _send(self, out: ChunkStream, complete: Callable[[], int]) -> None:
         """Send each chunk once `complete()` chunks include it."""
-        out = ChunkStream(stream)
         for chunk in range(len(self._chunks)):
             await self._wait_for(chunk, complete)
-            data = self._part(chunk).data.cast("B")
-            await out.send_chunk(FetchChunk(chunk, zlib.crc32(data), data))
-            self.sent_bytes += len(data)
-            await asyncio.sleep(self._throttle.pause_s(len(data)))  # --max-bandwidth
-        await out.send_trailer()
+            await self._send_part(out, chunk, self._part(chunk).data.cast("B"))
+
+    async def _send_part(self, out: ChunkStream, index: int, data: memoryview) -> None:
+        await out.send_chunk(FetchChunk(index, zlib.crc32(data), data))
+        self.sent_bytes += len(data)
+        await asyncio.sleep(self._throttle.pause_s(len(data)))  # --max-bandwidth
 
 
 @contextlib.contextmanager

@@ -134,7 +134,18 @@ class ChunkStream:
 
         The data must have `size_bytes` bytes, or with `or_less` at most that many.
         """
-        chunk = await self.receive()
+        return self._data_of(await self.receive(), index, size_bytes, or_less=or_less)
+
+    async def receive_rest(self, index: int, most_bytes: int) -> bytes:
+        """Return the data of all chunks from `index` up to the trailer. Each has at most `PART_BYTES`."""
+        parts: list[bytes] = []
+        while (frame := await self.receive()) != FetchTrailer(self._digest):
+            if len(parts) * PART_BYTES >= most_bytes or isinstance(frame, FetchTrailer):
+                raise DamagedError("the chunks do not match their checksum, or are too many")
+            parts.append(bytes(self._data_of(frame, index + len(parts), PART_BYTES, or_less=True)))
+        return b"".join(parts)
+
+    def _data_of(self, chunk: object, index: int, size_bytes: int, *, or_less: bool) -> bytes | memoryview:
         if not isinstance(chunk, FetchChunk) or chunk.index != index:
             raise WireError(f"expected chunk {index}, got another frame")
         if len(chunk.data) > size_bytes or (len(chunk.data) < size_bytes and not or_less):

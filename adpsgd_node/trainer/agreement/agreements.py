@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
@@ -24,6 +24,7 @@ from adpsgd_node.model_buffer.header import Header, count_nodes
 from adpsgd_node.trainer.agreement.flat_weights import Counterparts
 from adpsgd_node.trainer.agreement.requests import AgreedModel, Requests
 from adpsgd_node.trainer.device.replica import Replica
+from adpsgd_node.trainer.model.frozen import FrozenTensor
 from adpsgd_node.trainer.reporting.warning import inform
 
 LATE_STEPS = 4
@@ -49,6 +50,8 @@ class AgreementHost:
     """Returns a block at whose end a SIGTERM takes effect."""
     set_batch_counters: Callable[[int], None]
     batch_count: Callable[[], int]
+    frozen: Sequence[FrozenTensor]
+    """The tensors that are not exchanged, without batch counters and those that the user has called local."""
 
 
 class Agreements:
@@ -61,6 +64,8 @@ class Agreements:
         """The latest position at which the script has had an agreed or a kept model; 0 once it has lacked one."""
         self.may_have_dropped = False
         """Whether the nodes keep as many models as they can, so that the scripts may hold further ones."""
+        self.before_round: Callable[[], None] = lambda: None
+        """Called on rank 0 before the node takes part in a round with the script's model."""
         self.on_agreed: list[Callable[[AgreedModel], None]] = []
         """Called on rank 0 when the script's model has become one that all scripts have at this position."""
         self.on_agreed_average: list[Callable[[int, Counterparts], None]] = []
@@ -157,6 +162,7 @@ class Agreements:
         if requests is None:  # rank 0 has left the run
             return 0
         with contextlib.closing(requests):
+            self.before_round()
             saved = self.saved() if number == FINAL_ROUND else 0
             agreed = requests.agree(number, publish, PLANNED_ROUNDS if rounds_left is None else rounds_left, saved)
             if agreed is None:

@@ -65,7 +65,7 @@ class KeptModels:
         self.folder = folder
         self._best_paths = best_paths
         self._models = self._read()
-        self._unwritten: dict[KeptModel, Vector] = {}
+        self._unwritten: dict[KeptModel, tuple[Vector, bytes]] = {}
         self._record = ""
         self._writer = ThreadPoolExecutor(1, "adpsgd-kept-models")
         self._writing: Future[None] | None = None
@@ -83,12 +83,17 @@ class KeptModels:
         kept = (model for model, holders in self._models.items() if FIRST in holders.sites)
         return any(is_of_average(model.round) == of_average for model in kept)
 
-    def keep(self, model: KeptModel, site: str, values: Callable[[], Vector]) -> None:
-        """Note that a place of the script takes the model that it has at present. values: returns that model."""
+    def keep(
+        self, model: KeptModel, site: str, values: Callable[[], Vector], changed: Callable[[], bytes] = bytes
+    ) -> None:
+        """Note that a place of the script takes the model that it has at present.
+
+        values: returns that model's vector. changed: returns its `ChangedTensors`.
+        """
         if model not in self._models:
             # After a kill, the run may come to a position for the second time.
             self._models = {one: holders for one, holders in self._models.items() if one.round != model.round}
-            self._models[model], self._unwritten[model] = _Holders(), values()
+            self._models[model], self._unwritten[model] = _Holders(), (values(), changed())
         for one, holders in self._models.items():
             if site in holders.sites and is_of_average(one.round) == is_of_average(model.round):
                 holders.sites.remove(site)
@@ -144,7 +149,7 @@ class KeptModels:
         try:
             for model, values in self._unwritten.copy().items():
                 self._unwritten.pop(model, None)
-                write_vector(self.folder / name_of(model), values)
+                write_vector(self.folder / name_of(model), *values)
                 kept.add(model)
             with write_atomically(self.folder / RECORD_FILE) as file:
                 file.write(record.encode())

@@ -124,8 +124,8 @@ class FrozenSaver:
         """Names of the tensors that the user declared each node's own."""
         shared = [each for each in frozen if each.name not in inventory.local]
         self._counters = [each for each in shared if each.counts_batches]
-        self._compared = [each for each in shared if not each.counts_batches]
-        self.comparison = TensorDigests(self._compared, reader)
+        self.compared = [each for each in shared if not each.counts_batches]
+        self.comparison = TensorDigests(self.compared, reader)
         """Compares the tensors that must be the same on all nodes."""
         # Parameters that only this node trains are neither in the model buffer nor on a peer, so a restart needs them
         # in the checkpoint.
@@ -153,7 +153,7 @@ class FrozenSaver:
 
     def samples(self) -> tuple[TensorSample, ...]:
         """Return samples of the compared tensors, which show whether a peer's differ only in precision."""
-        samples = take_samples(current_tensors(self._compared).items(), self._parts)
+        samples = take_samples(current_tensors(self.compared).items(), self._parts)
         return tuple(replace(each, rounded=self._converted.get(each.name, each.rounded)) for each in samples)
 
     def load_files(self, files: Sequence[str], *, asked_for: bool = False, warns: bool = True) -> None:

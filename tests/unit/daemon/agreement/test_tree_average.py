@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
+from adpsgd_node.checkpoint.models.kept_file import MAX_CHANGED_BYTES
 from adpsgd_node.core.agreement.message import Report, places_in_tree
 from adpsgd_node.core.tensor import Segment, TensorSpec
 from adpsgd_node.daemon.agreement.tree_average import TreeAverage
@@ -34,14 +35,16 @@ class Link(ScriptedStream):
 
 
 class Tree:
-    def __init__(self, nodes):
+    def __init__(self, nodes, changed=lambda node: b""):
         rng, until = np.random.default_rng(nodes), asyncio.get_running_loop().time() + 600
         self.ids = [NodeId(f"n{number}", 1) for number in range(nodes)]
         self.models = [(100 + rng.integers(0, 8, 48)).astype(np.float32) for _ in self.ids]
         self.nodes = {}
         for node, place in places_in_tree(1, [Report(source=node, sequence=1) for node in self.ids]).items():
             model_buffer = SharedModelBuffer.create(LAYOUT)
-            self.nodes[node] = TreeAverage(place, until, model_buffer, ChunkAverager(model_buffer), Throttle())
+            self.nodes[node] = TreeAverage(
+                place, until, model_buffer, ChunkAverager(model_buffer), Throttle(), None, changed(node)
+            )
         self.sent_by_last = lambda _, message: message
         """Changes the messages that the last node sends to its parent."""
 
@@ -105,6 +108,19 @@ async def test_a_diverged_model_reaches_no_other_node(value):
     tree.models[-1][5] = value
     for error in (await tree.run())[:-1]:
         assert "not finite, or is far" in str(error)
+
+
+@pytest.mark.parametrize("repeats", [1, 600_000])
+async def test_all_nodes_get_the_roots_changed_tensors(repeats):
+    tree = Tree(7, lambda node: node.name.encode() * repeats)
+    assert await tree.run() == [None] * 7
+    (root,) = (name for name, node in tree.nodes.items() if node.place.parent is None)
+    assert {node.changed_tensors for node in tree.nodes.values()} == {root.name.encode() * repeats}
+
+
+async def test_a_parent_cannot_send_changed_tensors_without_end():
+    errors = await Tree(2, lambda _: bytes(MAX_CHANGED_BYTES + 1)).run()
+    assert sum(isinstance(error, WireError) for error in errors) == 1
 
 
 async def test_a_node_that_is_no_child_is_refused():

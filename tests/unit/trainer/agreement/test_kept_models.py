@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from adpsgd_node.checkpoint.models.kept_file import models_in, name_of, read_vector
+from adpsgd_node.checkpoint.models.kept_file import models_in, name_of, read_changed, read_vector
 from adpsgd_node.core.agreement.message import MAX_KEPT, KeptModel, round_at
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.trainer.agreement.kept_models import FIRST, RECORD_FILE, KeptModels
@@ -109,3 +109,11 @@ def test_a_file_of_another_size_or_type_is_refused(tmp_path, values):
     np.save(tmp_path / "fetched.npy", values)
     with pytest.raises(CheckpointError, match=r"fetched\.npy"):
         read_vector(tmp_path / "fetched.npy", 3)
+
+
+def test_a_kept_model_has_its_changed_tensors_after_its_vector(tmp_path) -> None:
+    kept = KeptModels(tmp_path, tuple)
+    kept.keep(model_at(1), "save", lambda: np.ones(3, np.float32), lambda: b"tensors")
+    kept.await_files()
+    path = tmp_path / name_of(model_at(1))
+    assert (read_vector(path, 3).tolist(), read_changed(path)) == ([1, 1, 1], b"tensors")
