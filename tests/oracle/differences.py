@@ -255,9 +255,9 @@ def _counted_steps(name: str, notes: Notes, expected: list[float]) -> Iterator[D
         return
     counted = list(dict.fromkeys(step["global_step"] for step in steps))
     first = 0
-    if len(_of(notes, "start")) > 1:  # after its first step, Lightning jumps over those that the run has trained
-        counted = counted[1:] or counted
-        first = counted[0]
+    if len(_of(notes, "start")) > 1:  # Lightning jumps over the steps that the run has trained
+        first = next((step["global_step"] for step in steps if step["changed"]), counted[-1])
+        counted = counted[counted.index(first) :]
     if counted != list(range(first, len(expected))):
         yield "own steps", f"{name} has counted {counted}, one machine {len(expected)} steps"
     elif odd := [one for one in steps if not math.isclose(one["rate"], expected[one["global_step"]], abs_tol=1e-12)]:
