@@ -528,6 +528,19 @@ async def test_a_late_node_ends_with_the_best_model_and_no_warning(nodes: Nodes,
 
 
 @pytest.mark.slow
+async def test_a_script_that_goes_on_after_the_other_node_has_ended_gets_the_best_model(nodes: Nodes) -> None:
+    gate = "    if (NAME, epoch) == ('b', 0): wait_for('a-has-ended')\n    loss ="
+    score = "abs(net[1].num_batches_tracked.item() / 60 - 3)"
+    code = STOPPING.format(loss=score, test="False").replace("range(40)", "range(5)").replace("    loss =", gate)
+    a, b = await together(nodes, "budget.FREE_S = 2\n" + OPTIMIZER + code)
+    await ended([a])
+    (nodes.folder / "a-has-ended").touch()
+    await ended([b])
+    assert_alike([a, b], "kept")
+    assert told(a, "kept") == [told(a, "seen")[2]]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_a_late_node_that_is_stopped_after_its_first_save_ends_with_the_best_model(nodes: Nodes, stop) -> None:
     gates = """    if (NAME, epoch) == ("a", 3): open("../alone", "w").close(); wait_for("b-is-back")
