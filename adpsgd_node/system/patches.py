@@ -70,7 +70,7 @@ class Patch(enum.Enum):
     )
     SHARED_FILES = (
         Scope.AUTO,
-        "`os.stat`, and `write` of open text files, in a folder that several nodes share",
+        "`os.stat`, `fcntl.flock`, `fcntl.lockf`, and `write` of open text files, in a folder that several nodes share",
         "show the script its own copy of a file that another node's script writes",
     )
     NO_OP_STEP = (

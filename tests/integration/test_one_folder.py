@@ -14,9 +14,12 @@ from support.node_process import NodeProcess, Nodes
 
 EPOCHS = 8
 SCRIPT = f"""
-import csv, logging, pathlib
+import csv, fcntl, logging, pathlib
 os.chdir(os.path.dirname(__file__))
 logging.basicConfig(filename="train.log", level=logging.INFO, format="%(message)s", force=True)
+with open("data.lock", "w") as lock:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    assert os.path.samestat(os.fstat(lock.fileno()), os.lstat("data.lock"))
 table = open("table.csv", "w")
 if not os.path.exists("scores.csv"):
     with open("scores.csv", "a") as file:

@@ -216,9 +216,17 @@ class FileWatch:
         shared, is_named = self.shared, named.get("dir_fd") is None
         return stat((shared and is_named and self._share(lambda: shared.to_read(_real_path(path)))) or path, **named)
 
+    def lock(self, lock: Callable[..., Any], file: Any, /, *given: Any) -> Any:
+        """Replace `fcntl.flock` and `fcntl.lockf` likewise, as scripts may take turns to prepare their data."""
+        if (shared := self.shared) is not None and shared.base_names:
+            self._share(lambda: shared.before_lock(file if isinstance(file, int) else file.fileno()))
+        return lock(file, *given)
+
     def look_for_company(self) -> None:
         if self.shared is not None and not self.shared.has_company and self.shared.look_for_company():
             Patch.SHARED_FILES.put(os, "stat", _Patch(os, "stat", self.stat))
+            for name in ("flock", "lockf"):
+                Patch.SHARED_FILES.put(fcntl, name, _Patch(fcntl, name, self.lock))
 
     def training_began(self) -> None:
         if self.shared is not None:

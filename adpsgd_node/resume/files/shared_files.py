@@ -51,7 +51,7 @@ class SharedFiles:
         self.has_skipped = False
         """Whether the script has gone through steps that the run had trained already."""
         self._claims, self._script_folder, self._on_take_over = claims, script_folder, on_take_over
-        self._folder = script_folder.with_name(COPIES_FOLDER) / str(rank)
+        self._folder = script_folder.resolve().with_name(COPIES_FOLDER) / str(rank)
         self._copies: dict[str, str] = {}
         """The copy of each path. A missing one stands for a file that this script has removed, or has yet to write."""
         self._open_logs = weakref.WeakSet[io.FileIO]()
@@ -115,6 +115,16 @@ class SharedFiles:
             self._open_logs.add(raw)
             log_from = time.monotonic() + LOG_AFTER_S
             Patch.SHARED_FILES.put(raw, "write", functools.partial(self._write, raw, path, log_from))
+
+    def before_lock(self, descriptor: int) -> None:
+        """Give the script the true file in place of its copy, if that file is empty, and so serves only as a lock."""
+        opened = os.path.realpath(f"/proc/self/fd/{descriptor}")
+        with self._lock:
+            for path in [path for path, copy in self._copies.items() if copy == opened]:
+                if not (os.path.exists(path) and os.path.getsize(path)):
+                    with open(path, "a+b") as file:
+                        os.dup2(file.fileno(), descriptor, inheritable=False)
+                    self.forget(path)
 
     def remove(self, path: str) -> bool:
         """Remove the script's copy of a file that a peer writes; return False for any other file."""

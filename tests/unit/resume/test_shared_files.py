@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from pathlib import Path
 
@@ -103,6 +104,15 @@ def test_renaming_and_removing_a_copy_leave_the_writers_file_alone(log) -> None:
     assert b.files.remove(str(log))
     assert not a.files.remove(str(log))
     assert (b.sees(final), log.read_text()) == (None, "a")
+
+
+def test_an_empty_file_that_the_scripts_lock_keeps_them_apart(log) -> None:
+    a, b = Script(log.parent, "a"), Script(log.parent, "b")
+    with a.open(log, "w") as first, b.open(log, "w") as second:
+        fcntl.flock(first, fcntl.LOCK_EX)
+        b.files.before_lock(second.fileno())
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(second, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def test_a_save_gets_its_name_only_once_it_is_whole(tmp_path) -> None:
