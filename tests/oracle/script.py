@@ -73,14 +73,13 @@ class ReadsAhead:
 def updates(optimizer):
     return sum(int(state["step"]) for state in optimizer.state.values())
 
-taken, before, counting = [], {}, []
+taken, before = [], {}
 def began(optimizer, *_):
     before.update(updates=updates(optimizer), rate=optimizer.param_groups[0]["lr"])
 def stepped(optimizer, *_):
     if optimizer.param_groups[0].get("noted"):
         changed = updates(optimizer) > before["updates"]
-        counted = {"global_step": count() for count in counting}
-        note("step", rows=taken[:], rate=before["rate"], changed=changed, random=torch.rand(()).item(), **counted)
+        note("step", rows=taken[:], rate=before["rate"], changed=changed, random=torch.rand(()).item())
         taken.clear()
         time.sleep(pause * ACCUMULATION * WORKS_AFTER_STEP)
 torch.optim.optimizer = sys.modules["torch.optim.optimizer"]
@@ -158,7 +157,6 @@ class Own(Trainer):
     def get_train_dataloader(self):
         return self.accelerator.prepare(LOADER)
     def create_optimizer(self, *_):
-        counting[:] = [lambda: self.state.global_step]
         self.optimizer = adam(self.model)
         return self.optimizer
 
@@ -189,7 +187,6 @@ class Net(LightningModule):
     def validation_step(self, batch):
         note("epoch", validated=len(batch[0]))
     def configure_optimizers(self):
-        counting[:] = [lambda: self.trainer.global_step]
         optimizer, STEPS = adam(self), self.trainer.estimated_stepping_batches
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": SCHEDULER, "interval": INTERVAL}}
 
@@ -258,6 +255,11 @@ def _framework(habits: Habits, joins: str) -> str:
     text = LIGHTNING if is_lightning else TRANSFORMERS
     text = text.replace("LOADER", _loader(habits, joins, more="" if is_lightning else ", collate_fn=collate"))
     text = text.replace("SCHEDULER", SCHEDULERS[habits.schedule or "step"])
+    if habits.divides:
+        owner, method = (
+            ("trainer", "configure_optimizers(self)") if is_lightning else ("state", "create_optimizer(self, *_)")
+        )
+        text = text.replace(f"{method}:\n", f"{method}:\n        counting[:] = [lambda: self.{owner}.global_step]\n")
     text = text.replace("INTERVAL", repr(habits.schedule or "step"))
     if joins == "auto":
         return text.replace("CALLBACK", "")

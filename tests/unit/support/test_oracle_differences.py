@@ -172,7 +172,13 @@ def test_only_a_killed_nodes_steps_may_go_uncounted() -> None:
 
 @pytest.mark.parametrize(
     ("shares", "found"),
-    [([0.5, 0.5], []), ([0.25, 0.25], ["gradient"]), ([0.25, 0.75], ["gradient"]), ([0.25] * 4, ["division"])],
+    [
+        ([0.5, 0.5], []),
+        ([0.25, 0.25], ["gradient"]),
+        ([0.25, 0.75], []),
+        ([0.4, 0.6], ["gradient"]),
+        ([0.25] * 4, ["division"]),
+    ],
 )
 def test_a_divided_step_must_have_the_mean_of_its_micro_batches(shares: list[float], found: list[str]) -> None:
     trial = made_up(0.8)
