@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import builtins
+import collections
 import contextlib
 import fcntl
 import functools
@@ -17,6 +18,7 @@ import os
 import shutil
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -35,6 +37,9 @@ from adpsgd_node.system.source_files import is_installed
 
 MAX_PROBLEMS = 100
 """Most warnings that wait to be shown."""
+LOOK_EVERY_S = 0.5
+"""How often a script that writes files looks for other scripts in its folder."""
+RECENT_FILES = 16
 
 _OF_NODE = ("adpsgd_node.trainer.", "adpsgd_node.resume.", "adpsgd_node.auto.children")
 
@@ -68,6 +73,8 @@ class FileWatch:
         self.shared: SharedFiles | None = None
         self.pid = 0
         """The process whose calls are reported. Forked workers inherit the replacements."""
+        self._looks_at = 0.0
+        self._opened = collections.deque[object](maxlen=RECENT_FILES)
         self._reporting: set[int] = set()
         """The threads that are reporting a call, and whose further calls are therefore ours."""
 
@@ -78,7 +85,7 @@ class FileWatch:
         self._report(lambda: self._announce_save(content))
         with contextlib.ExitStack() as call:
             self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
-            if draft := self._share(lambda: self.shared and call.enter_context(self.shared.saving(_real_path(target)))):
+            if draft := self._share(lambda shared: call.enter_context(shared.saving(_real_path(target)))):
                 name = "f" if "f" in named else "filename"
                 given, named = ((content, draft, *given[2:]), named) if given[1:] else (given, named | {name: draft})
             result = save(*given, **named)
@@ -130,7 +137,7 @@ class FileWatch:
     def rename(self, rename: Callable[..., None], /, src: Any, dst: Any, **folders: int | None) -> None:
         """Replace `os.replace` and `os.rename`."""
         source, target = _named_path(src, folders.get("src_dir_fd")), _named_path(dst, folders.get("dst_dir_fd"))
-        if (shared := self.shared) is not None and self._share(lambda: shared.rename(source, target)):
+        if self._share(lambda shared: shared.rename(source, target)):
             return
         if self._is_ours():
             rename(src, dst, **folders)
@@ -154,11 +161,10 @@ class FileWatch:
 
     def remove(self, remove: Callable[..., None], /, path: Any, *, dir_fd: int | None = None) -> None:
         """Replace `os.remove` and `os.unlink`."""
-        if (shared := self.shared) is not None:
-            # `shutil.rmtree` gives a descriptor, and needs the folder empty.
-            change = shared.remove if dir_fd is None else shared.forget
-            if self._share(lambda: change(_named_path(path, dir_fd))):
-                return
+        # `shutil.rmtree` gives a descriptor, and needs the folder empty.
+        change = SharedFiles.remove if dir_fd is None else SharedFiles.forget
+        if self._share(lambda shared: change(shared, _named_path(path, dir_fd))):
+            return
         with contextlib.ExitStack() as call:
             found = self._report(lambda: self._change(call, _named_path(path, dir_fd), Change.UNLINK, writes=False))
             if not (found and self.files and self.files.is_gone_by_restart(found)):
@@ -213,16 +219,17 @@ class FileWatch:
 
     def stat(self, stat: Callable[..., os.stat_result], /, path: Any, **named: Any) -> os.stat_result:
         """Replace `os.stat`, in which `os.path.exists` and the like end, once other scripts are in the folder."""
-        shared, is_named = self.shared, named.get("dir_fd") is None
-        return stat((shared and is_named and self._share(lambda: shared.to_read(_real_path(path)))) or path, **named)
+        copy = named.get("dir_fd") is None and self._share(lambda shared: shared.to_read(_real_path(path)))
+        return stat(copy or path, **named)
 
     def lock(self, lock: Callable[..., Any], file: Any, /, *given: Any) -> Any:
         """Replace `fcntl.flock` and `fcntl.lockf` likewise, as scripts may take turns to prepare their data."""
-        if (shared := self.shared) is not None and shared.base_names:
-            self._share(lambda: shared.before_lock(file if isinstance(file, int) else file.fileno()))
+        self._share(lambda shared: shared.before_lock(file if isinstance(file, int) else file.fileno()))
         return lock(file, *given)
 
     def look_for_company(self) -> None:
+        """Patch the further functions once another node's script is in the folder."""
+        self._looks_at = time.monotonic() + LOOK_EVERY_S
         if self.shared is not None and not self.shared.has_company and self.shared.look_for_company():
             Patch.SHARED_FILES.put(os, "stat", _Patch(os, "stat", self.stat))
             for name in ("flock", "lockf"):
@@ -254,21 +261,37 @@ class FileWatch:
 
     def _copy_to_open(self, shared: SharedFiles, file: Any, mode: str) -> str | None:
         """Return the script's own copy of a file that another node's script writes; see `shared_files`."""
+        copy: str | None = None
         if "w" in mode or "a" in mode:
-            self._share(self.look_for_company)
-            return self._share(lambda: shared.to_write(_real_path(file), mode))
-        if not shared.has_company or "x" in mode or not isinstance(file, str | os.PathLike):
-            return None
-        # A data set may open many binary files, and each question to the locks is a call to the file server.
-        may_have_copy = "b" not in mode or os.path.basename(file) in shared.base_names
-        return self._share(lambda: shared.to_read(_real_path(file))) if may_have_copy else None
+            # A script without company claims its logs, too, as another may come.
+            claims = ("a" in mode or "b" not in mode) and not shared.has_company and self._is_new_name(file, mode)
+            copy = self._share(lambda _: shared.to_write(_real_path(file), mode), even_alone=claims)
+            if copy and not shared.has_company:
+                self.look_for_company()
+        elif shared.has_company and "x" not in mode and isinstance(file, str | os.PathLike):
+            # A data set may open many binary files, and each question to the locks is a call to the file server.
+            may_have_copy = "b" not in mode or os.path.basename(file) in shared.base_names
+            copy = self._share(lambda _: shared.to_read(_real_path(file))) if may_have_copy else None
+        return copy
 
-    def _share(self, decide: Callable[[], Any]) -> Any:
-        """Return the result of `decide` if the present call is the script's own, even inside one of the node's."""
-        if threading.get_ident() in self._reporting or is_called_by_node(directly=True):
+    def _is_new_name(self, file: Any, mode: str) -> bool:
+        """Return False if the script has just opened a file in this way, as it may in each step."""
+        with contextlib.suppress(OSError, TypeError):  # the working folder is gone, or this is no name
+            if (key := (os.getcwd(), os.fspath(file), mode)) in self._opened:
+                return False
+            self._opened.append(key)
+        return True
+
+    def _share(self, decide: Callable[[SharedFiles], Any], *, even_alone: bool = False) -> Any:
+        """Return the result of `decide` for a call of the script that shares its folder, even inside one of ours."""
+        if (shared := self.shared) is None or threading.get_ident() in self._reporting:
             return None
-        with self._never_failing():
-            return decide()
+        if not shared.has_company and time.monotonic() >= self._looks_at:
+            with self._never_failing():
+                self.look_for_company()
+        if (even_alone or shared.has_company) and not is_called_by_node(directly=True):
+            with self._never_failing():
+                return decide(shared)
         return None
 
     def _is_ours(self) -> bool:
