@@ -61,11 +61,13 @@ async def test_nodes_that_step_outside_their_passes_on_the_same_batches_stop(nod
 
 
 IN_ORDER = """
-apart = torch.randn(300, 16, rows.shape[1], generator=torch.Generator().manual_seed(1))
+# Only noisy gradients and a small rate leave room for a gain, which spares a node steps.
+inputs, targets = torch.randn(300, 16, 9, generator=torch.Generator().manual_seed(1)).split(8, dim=2)
+optimizer.param_groups[0]["lr"] = 0.0005
 model.bias.register_hook(lambda _: print("trains", at, flush=True) or time.sleep(0.02))
 for at in range(300):
     optimizer.zero_grad()
-    model(apart[at]).square().mean().backward()
+    (model(inputs[at]) - 10 * targets[at]).square().mean().backward()
     optimizer.step()
     if not at:
         meet()

@@ -361,7 +361,7 @@ async def test_from_pretrained_loads_a_model_in_several_files(nodes: Nodes) -> N
 
     output = first.folder / "out"
     again = nodes.start("n0", *options, f"--output={output}", script=[str(script)])
-    await end_of(again)
+    assert await again.ended() == 16, again.text()
     assert f"is finished: its final model is {output / INDEX}" in again.text()
 
     lost = files_of(first.model)[1]
