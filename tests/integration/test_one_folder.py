@@ -137,10 +137,11 @@ async def test_either_script_goes_on_in_the_logs_after_a_stop_of_both(nodes: Nod
 
 @pytest.mark.slow
 async def test_separate_runs_of_one_name_both_append_to_a_log(nodes: Nodes) -> None:
-    group = [await start(nodes, name) for name in "ab"]
-    await in_fourth_epoch(*group)
+    group = []
+    for name in "ab":  # one after the other, as separate runs could damage each other's saves
+        group.append(await start(nodes, name))
+        await in_fourth_epoch(group[-1])
     for node in group:
         (nodes.folder / f"{node.name}.go").touch()
-    for node in group:
-        await node.ended()
+        assert await node.ended() == 0, node.text()
     assert sorted((nodes.folder / "train.log").read_text().split()) == sorted(map(str, ALL * 2))
