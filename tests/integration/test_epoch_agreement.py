@@ -478,7 +478,7 @@ count = 0
 for epoch in range(3):
     for batch in loader:
         step(batch)
-        if (count := count + 1) % 25 == 0:
+        if (count := count + 1) % 25 == 0 and count <= 150:  # the run may end a few steps ahead of its scripts
             with torch.no_grad():
                 model(inputs[:64] * ord(NAME))  # in training mode, so the statistics are this node's own
                 model.eval()
