@@ -441,6 +441,8 @@ class ModelUses:
     def has_unseen(self) -> bool:
         """Return whether a script that catches up has yet to validate a kept model. All ranks must call this."""
         loop = self._loop
+        if loop.rank.count == 1 and not loop.steps.detached and loop.host.header.result_is_fixed:
+            loop.has_fallen_behind = True  # the run has ended without the script, which may have had no step since
         if (loop.steps.made and not loop.has_fallen_behind) or loop.steps.detached:
             return False
         return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))

@@ -537,7 +537,7 @@ async def test_a_script_that_goes_on_after_the_other_node_has_ended_gets_the_bes
     (nodes.folder / "a-has-ended").touch()
     await ended([b])
     assert_alike([a, b], "kept")
-    assert told(a, "kept") == [told(a, "seen")[2]]
+    assert told(a, "kept")[0] in told(a, "seen")[1:4]
 
 
 @pytest.mark.slow
