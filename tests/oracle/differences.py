@@ -235,7 +235,7 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
         return
     for name, notes in trial.nodes.items():
         if habits.divides and habits.loop in FRAMEWORKS:
-            yield from _counted_steps(name, notes, expected)
+            yield from _counted_steps(name, notes, expected, is_late=(name, habits.event) == ("b", "late"))
             continue
         rates = [step["rate"] for step in _of(_last_start(notes), "step")]
         is_restarted = len(_of(notes, "start")) > habits.ranks
@@ -248,14 +248,14 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
             yield "own steps", f"{name} has the rate {rates[odd[0]]:.3g} for {due[odd[0]]:.3g} ({len(odd)} steps)"
 
 
-def _counted_steps(name: str, notes: Notes, expected: list[float]) -> Iterator[Difference]:
+def _counted_steps(name: str, notes: Notes, expected: list[float], *, is_late: bool) -> Iterator[Difference]:
     """Like `_own_steps`, for a Trainer with divided steps. It makes several steps under one `global_step`."""
     steps = _of(_last_start(notes), "step")
     if not (steps and _of(notes, "end")):
         return
     counted = list(dict.fromkeys(step["global_step"] for step in steps))
     first = 0
-    if len(_of(notes, "start")) > 1:  # Lightning jumps over the steps that the run has trained
+    if is_late or len(_of(notes, "start")) > 1:  # a Trainer jumps over the steps that the run has trained
         first = next((step["global_step"] for step in steps if step["changed"]), counted[-1])
         counted = counted[counted.index(first) :]
     if counted != list(range(first, len(expected))):
