@@ -113,7 +113,10 @@ class Rounds:
         self._participant.post(PassChanged(number, schema, or_later))
 
     async def take_part(self, arrived: Arrived, given: Vector | None = None, changed: bytes = b"") -> Conclude:
-        """Take part in a round. If the nodes agree, `transfer` has their mean. given, changed: see `TreeAverage`."""
+        """Take part in a round. If the nodes agree, `transfer` has their mean.
+
+        given: a vector to average in place of the model. changed: this node's changed tensors that are not averaged.
+        """
         self._conclusion, self._given, self._changed_tensors = None, given, changed
         self._participant.post(arrived)
         await self._changed.until(lambda: self._conclusion is not None)

@@ -1,4 +1,4 @@
-"""Tell the scripts of a run's nodes which of them writes a file, if they share a folder, as in a home on NFS.
+"""Choose one writer for each file when several nodes run their scripts in one folder, such as a home on NFS.
 
 A script claims a file by a read lock on one byte of its own source file, far beyond that file's end. The file's name
 gives a stretch of bytes, and the node gives the byte in it. Unlike a marker file, a lock ends with its process, and is
@@ -91,7 +91,7 @@ class FileClaims:
         return True
 
     def begins_to_append(self, name: str, path: str) -> None:
-        """Tell the other scripts the size of a claimed log before this script's first entry."""
+        """Publish the size that a claimed log has before this script first appends to it."""
         if name in self._held and name not in self._with_size:
             self._with_size.add(name)
             if (byte := (os.path.getsize(path) if os.path.exists(path) else NOTHING) - NOTHING) < _SLOTS:

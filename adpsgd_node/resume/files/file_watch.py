@@ -264,7 +264,8 @@ class FileWatch:
         copy: str | None = None
         if "w" in mode or "a" in mode:
             # A script without company claims its logs, too, as another may come.
-            claims = ("a" in mode or "b" not in mode) and not shared.has_company and self._is_new_name(file, mode)
+            may_be_log = "a" in mode or "b" not in mode
+            claims = may_be_log and not shared.has_company and self._is_new_name(file, mode)
             copy = self._share(lambda _: shared.to_write(_real_path(file), mode), even_alone=claims)
             if copy and not shared.has_company:
                 self.look_for_company()
@@ -514,7 +515,7 @@ def watch_files(folder: Path | None) -> None:
 
 
 def share_files(script: str) -> None:
-    """Let an unchanged script share its folder with those of other nodes. Call it after `watch_files`."""
+    """Set up `SharedFiles` for a script under `--auto`. Call it after `watch_files`."""
     (run, node), rank = writer_names(), launched_rank()[0]
     if not run or (folder := script_folder(any_rank=True)) is None:
         return

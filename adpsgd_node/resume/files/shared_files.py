@@ -1,4 +1,4 @@
-"""Let the unchanged scripts of several nodes leave one machine's files in a folder that they share.
+"""Keep scripts under `--auto` from spoiling each other's files when several nodes use one folder.
 
 A text file or a log belongs to the script that opens it first for writing (`file_claims`). Each other script writes
 and reads a *copy* in its node's folder. All scripts make all iterations, so a copy of a log has a line for each line of
@@ -34,7 +34,7 @@ from adpsgd_node.system.patches import Patch
 COPIES_FOLDER = "own-copies"
 """The folder beside a node's checkpoints with its script's copies. Each start of the script empties it."""
 LOG_AFTER_S = 0.5
-"""Time for which a file must have been open to count as a log. A briefer one is written anew as a whole."""
+"""A file counts as a log once it has been open for this long. Before that, the script may be rewriting all of it."""
 
 
 class SharedFiles:
@@ -90,7 +90,8 @@ class SharedFiles:
         """Return the copy that the script is to open in a mode with `w` or `a`; empty if it opens the file itself."""
         appends, name = "a" in mode, self._claims.name_of(path)
         with self._lock:
-            if not name or not (appends or "b" not in mode) or (os.path.exists(path) and not os.path.isfile(path)):
+            may_be_log = appends or "b" not in mode
+            if not (name and may_be_log and _is_file_or_missing(path)):
                 self.forget(path)
                 return ""
             if appends and path not in self._copies and self._is_completed_by_peer(path, name):
@@ -100,7 +101,8 @@ class SharedFiles:
                 self._take_over(path, has_lines="b" not in mode)
             elif self._claims.claim(name):
                 self.forget(path)
-                if appends and not (self.has_past or self.has_skipped or name in self._taken_over):
+                began_midway = self.has_past or self.has_skipped or name in self._taken_over
+                if appends and not began_midway:
                     self._claims.begins_to_append(name, path)
             elif appends:
                 self._begin_copy(path, name)
@@ -109,7 +111,7 @@ class SharedFiles:
             return self._copies.get(path, "")
 
     def opened_copy(self, path: str, file: IO[Any]) -> None:
-        """Let a text file that stays open go on in the true log once its writer has gone."""
+        """Watch the writes to an open text copy, to switch it to the shared log when that log's writer ends."""
         if isinstance(file, io.TextIOWrapper) and isinstance(raw := getattr(file.buffer, "raw", None), io.FileIO):
             file.reconfigure(line_buffering=True)
             self._open_logs.add(raw)
@@ -145,7 +147,7 @@ class SharedFiles:
             return False
 
     def forget(self, path: str) -> None:
-        """Let the script use the true file from here on."""
+        """Delete the copy of a file, so that the script uses the shared file again."""
         if (copy := self._copies.pop(path, None)) is not None:
             with contextlib.suppress(FileNotFoundError):
                 os.remove(copy)
@@ -154,7 +156,7 @@ class SharedFiles:
     def saving(self, path: str) -> Iterator[str]:
         """Enclose a save. Yield the path to which the script is to save; empty if that is the true one."""
         self.forget(path)
-        if not (self.has_company and self._claims.name_of(path) and (os.path.isfile(path) or not os.path.exists(path))):
+        if not (self.has_company and self._claims.name_of(path) and _is_file_or_missing(path)):
             yield ""
             return
         self._folder.mkdir(parents=True, exist_ok=True)
@@ -209,7 +211,9 @@ class SharedFiles:
 
     def _is_completed_by_peer(self, path: str, name: str) -> bool:
         """Return whether a peer's script has added its result to a log after the training, and has ended."""
-        if self._is_training or not self.has_company or self._claims.holds(name) or self._claims.is_of_peer(name):
+        if self._is_training or not self.has_company:
+            return False
+        if self._claims.holds(name) or self._claims.is_of_peer(name):  # its writer still runs
             return False
         if not os.path.exists(path) or os.stat(path).st_mtime_ns < self._began_ns:
             return False
@@ -247,3 +251,8 @@ class SharedFiles:
         self._taken_over.add(name)
         self._on_take_over(path)
         return True
+
+
+def _is_file_or_missing(path: str) -> bool:
+    """Return False for a folder, a device or a pipe, which no copy can replace."""
+    return os.path.isfile(path) or not os.path.exists(path)
