@@ -263,7 +263,7 @@ class PlainDriver(EpochDriver):
             self._loops, reads_pass = self._begin_loops(stack), this is not None
         if not stack.loops:
             return
-        if (counter := self._loops.read_step(stack, self._position.steps, has_loader=self._has_loader)) is not None:
+        if (counter := self._loops.read_step(stack, self._position.steps)) is not None:
             self._follow(counter, self._loops)
         if reads_pass and this is not None and this.shape is not None and not this.shape.endless:
             self._read_pass(stack, self._loops, this.shape.size, this.shape.length)

@@ -65,7 +65,7 @@ class LoopLength:
         """Whether the next step is to be read, as a counter of steps may still turn up."""
         return self._counter is None and self.steps_read < SEARCHED_STEPS
 
-    def read_step(self, stack: Stack, steps: int, *, has_loader: bool) -> Counter | None:
+    def read_step(self, stack: Stack, steps: int) -> Counter | None:
         """Return the counter of steps, once one has shown. steps: the script's so far, with the present one."""
         counts = list(counts_in(stack, self._ranges))
         if self.searches:
@@ -76,14 +76,14 @@ class LoopLength:
                 (counter.steps_left, index, growth)
                 for index, count in enumerate(counts)
                 if (growth := self._growth_in_step(count))
-                and (counter := self._as_counter(count, growth, steps, counts, has_loader=has_loader))
+                and (counter := self._as_counter(count, growth, steps, counts))
             ]
             if found:
                 _, index, growth = min(found)
                 self._counter = counts[index].key, growth
         key, growth = self._counter or (None, 0)
         count = next((count for count in counts if count.key == key), None)
-        return None if count is None else self._as_counter(count, growth, steps, counts, has_loader=has_loader)
+        return None if count is None else self._as_counter(count, growth, steps, counts)
 
     def _growth_in_step(self, count: Count) -> int:
         """Note a count's value, and return its growth if that was the same in the last two steps; else 0."""
@@ -94,17 +94,17 @@ class LoopLength:
                 return third - second
         return 0
 
-    def _as_counter(
-        self, count: Count, growth: int, steps: int, counts: list[Count], *, has_loader: bool
-    ) -> Counter | None:
+    def _as_counter(self, count: Count, growth: int, steps: int, counts: list[Count]) -> Counter | None:
         """Return what a count that grows with each step says of the training; None if its limit does not end that."""
         if not (count.ends_training and count.is_tested_in_each_step) or (left := count.rounds_left(growth)) is None:
             return None
         shown = count.value // growth - steps + (not count.is_raised_before_step)
         if count.restarts:
-            # `for epoch in range(epochs): for step in range(n):`. With a loader, the passes show the epochs.
+            # `for epoch in range(epochs): for step in range(n):`
+            if self.has_pass_in_each_round:  # the passes show the epochs
+                return None
             outer = next((one for one in counts if one.is_of_outermost_loop and isinstance(one.limit, range)), None)
-            if has_loader or outer is None or count.stack.loops[2:] or not isinstance(count.limit, range):
+            if outer is None or count.stack.loops[2:] or not isinstance(count.limit, range):
                 return None
             assert isinstance(outer.limit, range), "it was chosen for that"
             in_round = -(-len(count.limit) * count.limit.step // growth)

@@ -348,6 +348,50 @@ def test_itertools_cycle_reads_a_loader_again(counted: CountedScript) -> None:
     assert counted.target == 100
 
 
+@pytest.mark.parametrize(
+    ("batches", "samples"),
+    [("iter(loader)", 1000), ("itertools.cycle(loader)", 35), ("endless()", 35), ("endless()", 50)],
+    ids=["one long pass", "cycle", "generator", "a pass in each epoch"],
+)
+def test_epochs_of_steps_give_the_target_if_one_iterator_lasts_through_them(counted, batches: str, samples) -> None:
+    source = f"""
+        import itertools
+        def endless():
+            while True:
+                yield from loader
+        it = {batches}
+        for epoch in range(4):
+            for i in range(50):
+                batch = next(it)
+                train()
+            note(script.header.script_target)
+        """
+    counted.run(source, samples=samples)
+    assert (counted.noted, counted.noted_after_finish) == ([200] * 4, [200])
+    assert 99 <= counted.steps <= 104
+    assert not counted.warnings
+
+
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_limit_on_an_epochs_steps_that_its_data_never_reaches_adds_no_steps(counted, others: int) -> None:
+    source = """
+        class Data:
+            def reset(self):
+                self.batches = iter(loader)
+        data = Data()
+        for epoch in range(4):
+            data.reset()
+            for i in range(1000):
+                if next(data.batches, None) is None: break
+                train()
+            note(i)
+        """
+    counted.run(source, samples=50, others=others)
+    assert (counted.noted, counted.target) == ([50] * 4, 200)
+    assert counted.steps == pytest.approx(200 / (1 + others), abs=4)
+    assert not counted.warnings
+
+
 INDEX = """
     for epoch in range(3):
         for i, batch in enumerate(loader):
