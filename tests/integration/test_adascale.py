@@ -28,15 +28,16 @@ import json, os, sys, time, torch
 from torch.utils.data import DataLoader, TensorDataset
 torch.set_num_threads(1)
 torch.manual_seed(0)
+epochs = int(sys.argv[2])
 # The targets are noise, so two nodes' gradients have little in common, and the gain comes close to 2.
 data, model = TensorDataset(torch.randn({SIZE}, 256), torch.randn({SIZE}, 4)), torch.nn.Linear(256, 4)
 optimizer, loader = torch.optim.SGD(model.parameters(), lr=1e-4), DataLoader(data, {BATCH}, shuffle=True)
-scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / ({EPOCHS} * len(loader) + 100))
+scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (epochs * len(loader) + 100))
 notes, factors = open("steps.jsonl", "a", buffering=1), open("factors.txt", "a", buffering=1)
 print("ready", flush=True)
 while not os.path.exists(sys.argv[1]):
     time.sleep(0.02)
-for epoch in range({EPOCHS}):
+for epoch in range(epochs):
     for inputs, targets in loader:
         optimizer.zero_grad()
         torch.nn.functional.mse_loss(model(inputs), targets).backward()
@@ -48,16 +49,17 @@ for epoch in range({EPOCHS}):
 """
 
 
-async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = ()) -> list[NodeProcess]:
+async def start_two(nodes: Nodes, *options: str, of_b: tuple[str, ...] = (), epochs=EPOCHS) -> list[NodeProcess]:
     (script := nodes.folder / "train.py").write_text(SCRIPT)
     gates = {name: nodes.folder / f"go-{name}" for name in "ab"}
     for gate in gates.values():
         gate.unlink(missing_ok=True)
-    options = ("--auto", f"--epochs={EPOCHS}", "--emulate-step-ms=25", "--max-slowdown=100", *options)
+    options = ("--auto", f"--epochs={epochs}", "--emulate-step-ms=25", "--max-slowdown=100", *options)
     output = f"--output={nodes.folder}/"
-    a = nodes.start("a", *options, output + "a", script=[str(script), str(gates["a"])])
+    words = {name: [str(script), str(gate), str(epochs)] for name, gate in gates.items()}
+    a = nodes.start("a", *options, output + "a", script=words["a"])
     seeds = [(await a.up()).self_member.address]
-    b = nodes.start("b", *options, *of_b, output + "b", script=[str(script), str(gates["b"])], seeds=seeds)
+    b = nodes.start("b", *options, *of_b, output + "b", script=words["b"], seeds=seeds)
     for node in (a, b):
         await node.until(lambda node=node: "] ready" in node.text(), "its script", LOAD_LIMIT_S)
     gates["a"].touch()
@@ -98,7 +100,10 @@ async def test_the_run_trains_extra_samples_and_keeps_their_count_across_a_stop_
 
 
 async def test_a_script_whose_daemon_is_frozen_returns_to_its_own_learning_rate(nodes: Nodes) -> None:
-    group = await start_two(nodes, f"--chunk-bytes={CHUNK_BYTES}")
+    # The frozen node's samples must outlast its gain, which lasts for four intervals between exchanges and 2 s. A busy
+    # machine would choose long intervals, and a short run would leave no unassigned samples.
+    epochs = 2 * EPOCHS
+    group = await start_two(nodes, f"--chunk-bytes={CHUNK_BYTES}", "--exchanges-per-step=0.5", epochs=epochs)
     for node in group:
         await node.training()
     # The node that has copied the model raises its rate once more, to make up for its first steps.
@@ -117,7 +122,7 @@ async def test_a_script_whose_daemon_is_frozen_returns_to_its_own_learning_rate(
     frozen.signal(signal.SIGCONT)
     assert max(factors()[first + 1 : first + 4]) > 1.2, "a short stall does not cost the gain"
     finish = await finish_of(nodes, group)
-    assert finish["samples"] - finish["extra"] == pytest.approx(EPOCHS * SIZE, rel=0.03)
+    assert finish["samples"] - finish["extra"] == pytest.approx(epochs * SIZE, rel=0.03)
 
 
 @pytest.mark.slow
