@@ -124,6 +124,8 @@ class PlainLoop:
         self._finished = False
         self._data: Any = None
         """The data set of the training loader, once the script has joined."""
+        self._data_length: int | None = None
+        """Its length in the first epoch."""
         self._busy, self._is_busy = contextlib.ExitStack(), False
         self._first_step = FirstStep(parts.not_compiled(self._join_without_loader))
         self._foreign_updates = ForeignUpdates()
@@ -200,14 +202,22 @@ class PlainLoop:
         length, shape = length_of(data), self._training.loop.passes.shape
         # The first pass may have had a `Subset` of the remaining rows, and an epoch may lack its last, short batch.
         if isinstance(shape, RestOrder) and shape.size <= (length or 0) < shape.size + shape.batch:
-            self._data = data
+            self._data, self._data_length = data, length
         return type(data) is type(self._data) and length == length_of(self._data)
+
+    def _size_for_changed_data(self, loader: DataLoader[Any]) -> int:
+        """Return the positions in the run's epochs if a new loader has the training data at another length; else 0."""
+        assert self._training is not None, "the script has joined"
+        shape = self._training.loop.passes.shape
+        has_changed = loader.dataset is self._data and length_of(self._data) != self._data_length
+        return shape.size if shape is not None and has_changed else 0
 
     def _assigned(self, loader: DataLoader[Any], iterate: Iterate) -> AssignedLoader:
         """Return the object that makes a loader yield this node's part of the data; create it on first use."""
         assert self._node is not None, "the script has joined"
         if vars(loader).get(_ASSIGNED) is None:
-            vars(loader)[_ASSIGNED] = AssignedLoader(loader, loop_of(self._node), iterate)
+            size = self._size_for_changed_data(loader)
+            vars(loader)[_ASSIGNED] = AssignedLoader(loader, loop_of(self._node), iterate, size)
         return vars(loader)[_ASSIGNED]  # type: ignore[no-any-return]
 
     def _paced(self, loader: DataLoader[Any], iterate: Iterate) -> PacedBatches:
@@ -335,7 +345,7 @@ class PlainLoop:
         assert self._training is not None, "the script has joined"
         record = self._training.record
         loop.place.around_pass = around_pass
-        self._data = loader.dataset
+        self._data, self._data_length = loader.dataset, length_of(loader.dataset)
         loop.own_batch.stream_batch = stream_batch(loader, loop.rank.count)
         # A `Subset` of an epoch's remaining rows may be as long as a loader for noise by chance.
         may_be_chance = all(

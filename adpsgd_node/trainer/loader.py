@@ -28,7 +28,15 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import first_lacking
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.drawing import Drawing
-from adpsgd_node.trainer.data.order import MAX_WRAPPERS, Order, ShuffledOrder, order_of, shown_epoch
+from adpsgd_node.trainer.data.order import (
+    MAX_WRAPPERS,
+    Order,
+    SamplerOrder,
+    ShuffledOrder,
+    layout_of,
+    order_of,
+    shown_epoch,
+)
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.rest_order import RestOrder
@@ -134,13 +142,17 @@ def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False) -> Assigned
 class AssignedLoader:
     """Begins the passes over one loader that `node.loader` has changed, and keeps the state that they share."""
 
-    def __init__(self, loader: Any, loop: Loop, iterate: Callable[[Any], Iterator[Any]]) -> None:
+    def __init__(self, loader: Any, loop: Loop, iterate: Callable[[Any], Iterator[Any]], size: int = 0) -> None:
+        """size: the positions in an epoch of the run, if the loader has the training data at another length."""
         self.loader = loader
         self.loop = loop
         self.epoch = 0
         """The last argument of `set_epoch`."""
         self._iterate = iterate
         self._orders: dict[bool, Order] = {}
+        self._size = size
+        self._layout: tuple[object, ...] = ()
+        """The result of `layout_of` for these orders."""
         self._shard: Shard | None = None
         self._reads_shard = False
         self._by_shape: bool | None = None
@@ -181,10 +193,25 @@ class AssignedLoader:
         """
         if partner not in self._orders:
             run = self.loop.order_name(partner=partner and self.loader.generator is None)
-            self._orders[partner] = order_of(
-                self.loader, index_sampler(self.loader), run, self.loop.rank, self.loop.order_seed
-            )
+            sampler, loop = index_sampler(self.loader), self.loop
+            self._orders[partner] = order_of(self.loader, sampler, run, loop.rank, loop.order_seed, self._size)
+            self._layout = layout_of(self.loader, sampler)
         return self._orders[partner]
+
+    def follow_changes(self) -> None:
+        """Give a pass that begins the data, the sampler and the batch size that the loader has at this moment."""
+        passes, order = self.loop.passes, self.order()
+        follows_training_pass = passes.current is not None and passes.current.closed
+        if not (follows_training_pass and torch.is_grad_enabled()) or isinstance(order, RestOrder):
+            return
+        if (layout := layout_of(self.loader, index_sampler(self.loader))) == self._layout:
+            for one in self._orders.values():
+                one.forget()
+        elif passes.is_training_data(order.size):
+            self._size, self._layout = order.size, layout
+            # A sampler with state goes on where it is. `order` creates the other orders again.
+            listed = {key: one for key, one in self._orders.items() if isinstance(one, SamplerOrder)}
+            self._orders = {key: one.resized(passes.epoch + 1) for key, one in listed.items()}
 
     def stand_for_epoch(self, size: int) -> None:
         """Make the first pass, which has only the rest of an epoch, a part of a whole epoch of `size` samples."""
@@ -313,14 +340,17 @@ class AssignedBatches:
     """Takes the place of a loader's batch sampler, and yields the indices of the batches that the run draws.
 
     It also works if it is passed on to a new loader, such as the one that `accelerator.prepare` creates.
+    The script reads and writes the attributes of its own sampler through this object.
     """
 
+    own: Any
+    """The script's own sampler."""
+    source: Callable[[], Iterator[Any]] | None
+    """Returns the indices of the pass that the changed loader is beginning; None at all other times."""
+    _assigned: AssignedLoader
+
     def __init__(self, own: Any, assigned: AssignedLoader) -> None:
-        self.own = own
-        """The script's own sampler."""
-        self.source: Callable[[], Iterator[Any]] | None = None
-        """Returns the indices of the pass that the changed loader is beginning; None at all other times."""
-        self._assigned = assigned
+        vars(self).update(own=own, source=None, _assigned=assigned)
 
     def set_epoch(self, epoch: int) -> None:
         self._assigned.epoch = epoch
@@ -332,6 +362,7 @@ class AssignedBatches:
     def _for_another_loader(self) -> Iterator[Any]:
         """Yield the indices of a pass for a loader that has taken over this sampler, but was not changed itself."""
         assigned, reading = self._assigned, callers()
+        assigned.follow_changes()
         copies, form = shard_of(reading) or 1, PassForm(data=assigned.loader.dataset, prefetch=prefetch_of(reading))
         # The loader's iterator is among the callers. In a reference cycle, its workers would outlive a `break`.
         reading.clear()
@@ -344,6 +375,12 @@ class AssignedBatches:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.own, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in vars(self):
+            vars(self)[name] = value
+        else:
+            setattr(self.own, name, value)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return _same, (self.own,)  # a copy of the loader gets the script's own sampler
@@ -396,6 +433,8 @@ class Batches(PassIterator):
 
     def _begin(self) -> None:
         assigned = self._assigned
+        if assigned.has_indices:
+            assigned.follow_changes()
         partner = assigned.loop.partner(assigned.order(), assigned.loader.dataset) if assigned.has_indices else None
         self._drawing = None if partner else assigned.begin()
         self._has_partner = partner is not None

@@ -6,6 +6,7 @@ finishes before its last one, so the script saves the run's model, whether it sa
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections.abc import Callable
@@ -27,7 +28,7 @@ from adpsgd_node.auto.say import say
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
-from adpsgd_node.core.loop.passes import Pass
+from adpsgd_node.core.loop.passes import EpochShape, Pass
 from adpsgd_node.core.loop.start import CounterEvidence, decide_start
 from adpsgd_node.core.loop.steps import Meaning
 from adpsgd_node.source.syntax import last_name
@@ -255,7 +256,8 @@ class PlainDriver(EpochDriver):
         passes = loop.passes.trained - self._pass_read[0]
         # The end may show only in the second pass of this start, however many epochs a restart has left before.
         is_second = passes == 1 and self._pass_read[0] == self._first_pass_read
-        reads_pass = begins_pass and (not self._pass_read[0] or is_second or passes >= loop.passes.trained // 2)
+        is_reading_due = not self._pass_read[0] or is_second or passes >= loop.passes.trained // 2
+        reads_pass = begins_pass and (is_reading_due or self._changed_shape() is not None)
         if self._loops is not None and not (self._loops.searches or is_due or reads_pass):
             return
         stack = Stack()
@@ -350,10 +352,19 @@ class PlainDriver(EpochDriver):
     def _samples_at_length(self, samples: float) -> int:
         """Return the position at the counter's end, given the present one."""
         steps, made = self.loop.steps, self._position.steps
+        if (shape := self._changed_shape()) is not None:
+            epoch_steps = math.ceil(shape.length / (steps.passes.step_batches or 1))
+            return round(samples + (self._length - made) * shape.size / epoch_steps / steps.scale)
         # An epoch has fewer steps than usual if the script carries its last micro-batches into the next one.
         if abs(samples - steps.samples_at(made)) > 2 * steps.samples_at(1) and self.loop.passes.trained > 1:
             return round(samples * self._length / made)
         return steps.samples_at(self._length)
+
+    def _changed_shape(self) -> EpochShape | None:
+        """Return the shape of the present pass if that has more or fewer batches than the first."""
+        passes = self.loop.passes
+        first, present = passes.shape, passes.current and passes.current.shape
+        return present if first and present and present.length != first.length else None
 
     def _end_of_pass(self, this: Pass) -> float:
         """Return the script's position at the end of a whole pass."""

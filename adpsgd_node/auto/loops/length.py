@@ -57,6 +57,7 @@ class LoopLength:
         """The values of each count in the last successive steps that were searched."""
         self._counter: tuple[Hashable, int] | None = None
         """The key of the counter of steps, and its growth in a step."""
+        self._pass_lengths: set[int] = set()
         self._by_passes: dict[Hashable, tuple[int, int, int | None]] = {}
         """For each count of the outermost loop: its last value, the pass of that value, and its growth in a pass."""
 
@@ -129,6 +130,7 @@ class LoopLength:
         inner = stack.loops[-1].numbers or range(0)  # it may have a round for each batch, or for each step
         counts_batches = self.has_pass_in_each_round and length in (len(inner), inner.stop - inner.start)
         is_direct = not around[1:] and (self.depth is not None or counts_batches)
+        self._pass_lengths.add(length)
         ends = []
         for count in counts_in(stack, self._ranges):
             if not count.is_of_outermost_loop or count.may_count_patience(patience_tests):
@@ -136,6 +138,8 @@ class LoopLength:
             growth = self._growth_in_pass(count, number)
             if growth is None and is_direct:
                 growth = count.growth_in_round
+            if len(self._pass_lengths) > 1 and growth not in (1, -1):  # it may count batches, and so grow otherwise
+                continue
             if growth and (left := count.rounds_left(growth)) is not None:
                 ends.append(left)
         return min(ends, default=None)

@@ -5,11 +5,15 @@ data, so each node must derive the same order, from the run's name and seed.
 
 `order_of` chooses the implementation: `ShuffledOrder` replaces a sampler that only shuffles, and `SamplerOrder` follows
 any other sampler of the script.
+
+A script may change its data or its sampler between two passes. All epochs of a run have equally many positions, so the
+batches of a longer or shorter epoch are spread over the positions of the first.
 """
 
 from __future__ import annotations
 
 import bisect
+import copy
 import functools
 import itertools
 from abc import ABC, abstractmethod
@@ -80,6 +84,9 @@ class Order(ABC):
         """Return the number of positions from `position` to the end of its group; 0 if a group begins there."""
         del position
         return 0
+
+    def forget(self) -> None:  # noqa: B027
+        """Forget the listed epochs, as the script may have changed its sampler."""
 
     @abstractmethod
     def cut(self, positions: Positions) -> Spans:
@@ -240,9 +247,9 @@ class SamplerOrder(Order):
     """
 
     def __init__(
-        self, sampler: Any, data: Any, run: str, rank: DataParallelRank = ALONE, *, seed: int | None = 0
+        self, sampler: Any, data: Any, run: str, rank: DataParallelRank = ALONE, *, seed: int | None = 0, size: int = 0
     ) -> None:
-        """List the sampler's first epoch, which fixes the number of positions in every epoch.
+        """List the sampler's first epoch, which fixes the number of positions in every epoch unless `size` gives it.
 
         sampler: yields batches of indices of `data`, or single indices if the loader makes no batches.
         seed: the run's seed; None for a stored run without a seed, which keeps its order.
@@ -258,15 +265,36 @@ class SamplerOrder(Order):
         """Batches in a group of repeats; 1 if the sampler does not repeat its batches."""
         if seed is not None and not isinstance(first, Computed):
             self._repeats = group_length(lambda number: key_of(first[number * count]), -(-len(first) // count))
-        self.size = 0
-        batches, starts = self._epoch(0)
-        self.size, self.length = starts[-1], len(batches)
-        self.batch = starts[1] if starts[1] * self.length >= self.size else -(-self.size // self.length)
-        if self._repeats > 1:
-            self.group = starts[self._repeats]
+        self.size = size
+        self._measure(0)
         if not self._sharded:
             indices = itertools.islice((index for batch in first for index in items_of(batch)), DIGESTED_BATCHES)
             self.digest = seed_of(self.size, *map(text_of, indices), *["in turn"] * self._epochs.in_turn)
+
+    def resized(self, epoch: int) -> SamplerOrder:
+        """Return the order for the same sampler, which has another number of batches from this epoch on."""
+        order = copy.copy(self)
+        order._epoch = functools.lru_cache(maxsize=3)(order._list)
+        order.forget()
+        order._measure(epoch)
+        return order
+
+    def _measure(self, epoch: int) -> None:
+        batches, starts = self._epoch(epoch)
+        self.size, self.length = starts[-1], len(batches)
+        if self.length > self.size:
+            raise ConfigError(
+                f"the training loader has grown to {self.length} batches, but the nodes can share at most "
+                f"{self.size} in an epoch, one for each sample of the first epoch. Make the first epoch longer: a "
+                "sampler such as RandomSampler(data, num_samples=N) repeats its rows"
+            )
+        self.batch = starts[1] if starts[1] * self.length >= self.size else -(-self.size // self.length)
+        if self._repeats > 1:
+            self.group = starts[self._repeats]
+
+    def forget(self) -> None:
+        if self._epochs.forget():
+            self._epoch.cache_clear()
 
     def cut(self, positions: Positions) -> Spans:
         return (positions.take(self._find(positions.first() or 0)[2]),)
@@ -357,13 +385,14 @@ class SamplerOrder(Order):
 
 
 def order_of(
-    loader: DataLoader[Any], sampler: Any, run: str, rank: DataParallelRank, agree: Agree = own_choice
+    loader: DataLoader[Any], sampler: Any, run: str, rank: DataParallelRank, agree: Agree = own_choice, size: int = 0
 ) -> Order:
     """Return the order of a loader over a data set that has indices.
 
     sampler: the loader's batch sampler, or its sampler if it makes no batches.
     run: the name from which all nodes derive the order.
     agree: returns the run's seed. By default that is the script's own seed, as in a run that this script starts.
+    size: the positions in an epoch; by default the samples that the loader has.
     """
     if isinstance(sampler, CutSampler) and sampler.repeated is not None:
         sampler = sampler.repeated
@@ -375,10 +404,16 @@ def order_of(
                 sampler = BatchSampler(sampler.sampler, sampler.batch_size // rank.count, sampler.drop_last)
     # A loader without shuffling, such as one for validation, must not fix the seed for the training loader.
     seed = 0 if ordered_items(sampler) is not None else agree(lambda: _script_seed(loader, sampler, rank))
-    size = length_of(loader.dataset)
-    if size and loader.batch_sampler is not None and _shuffles(sampler, loader.dataset, rank):
-        return ShuffledOrder(size, sampler.batch_size, run, rank, drop_last=sampler.drop_last, seed=seed)
-    return SamplerOrder(sampler, loader.dataset, run, rank, seed=seed)
+    rows = length_of(loader.dataset)
+    if rows and size in (0, rows) and loader.batch_sampler is not None and _shuffles(sampler, loader.dataset, rank):
+        return ShuffledOrder(rows, sampler.batch_size, run, rank, drop_last=sampler.drop_last, seed=seed)
+    return SamplerOrder(sampler, loader.dataset, run, rank, seed=seed, size=size)
+
+
+def layout_of(loader: DataLoader[Any], sampler: Any) -> tuple[object, ...]:
+    """Return the values by which `order_of` chooses and measures an order, so that a change of them shows."""
+    parts = [(type(part), length_of(part), getattr(part, "batch_size", None)) for part in nested(sampler)]
+    return length_of(loader.dataset), *parts
 
 
 def is_sharded(sampler: Any, ranks: int) -> bool:

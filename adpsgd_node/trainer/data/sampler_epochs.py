@@ -32,7 +32,7 @@ MAX_EXCESS = 4
 """A sampler with a length counts as endless if it yields more than so many times its length, and its data set. Some
 samplers only estimate their length, or leave their repetitions of a sample out of it."""
 KEPT_EPOCHS = 3
-"""Number of the latest epochs that are kept of an endless sampler that cannot be copied."""
+"""Number of the latest epochs that a sampler with state can yield again without going through all earlier ones."""
 _EPOCHS = "_adpsgd_epochs"
 """Attribute in which such a sampler keeps its `SamplerEpochs`."""
 MAX_WRAPPERS = 8
@@ -82,13 +82,26 @@ class SamplerEpochs:
         """Whether one copy of the sampler lists all epochs, one after the other."""
         self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
         """The attributes that the sampler changes itself while it is iterated, by depth and name."""
-        self._start, self._at_start = copy_of(sampler, data) if self.in_turn else None, _attributes(sampler)
+        self._copies = {0: copy_of(sampler, data)} if self.in_turn else {}
+        """Copies of such a sampler from before epoch 0, and from before the latest epochs."""
+        self._at_start = _attributes(sampler)
+        self._can_list_again = used is not None and not self.endless
+        self._first_is_current = True
         self._turns: Iterator[tuple[int, Sequence[Any]]] = iter(())
         self._next_turn = 0
 
+    def forget(self) -> bool:
+        """Let further lists follow what the script has changed in its sampler or data; return whether they can.
+
+        They cannot if the sampler never ends, or cannot be copied: each further list would advance its state.
+        """
+        if self._can_list_again:
+            self._first_is_current, self._next_turn = False, 0
+        return self._can_list_again
+
     def batches(self, epoch: int) -> Sequence[Any]:
         """Return the batches of an epoch."""
-        if epoch == 0:
+        if epoch == 0 and self._first_is_current:
             return self.first
         if self.is_consumed:
             for later in range(max(self._kept) + 1, epoch + 1):
@@ -98,9 +111,10 @@ class SamplerEpochs:
         if not self.in_turn:
             fresh = copy_of(self._sampler, self._data)
             return self._list(self._sampler if fresh is None else fresh, epoch)[0]
-        # The copy cannot go back, so for an earlier epoch a new copy begins again at epoch 0.
+        # The copy cannot go back, so for an earlier epoch a new copy begins at that epoch, or before.
         if not 0 < self._next_turn <= epoch:
-            self._turns = enumerate(self._all_in_turn())
+            first = max(number for number in self._copies if number <= epoch)
+            self._turns = enumerate(self._all_in_turn(first), first)
         self._next_turn = epoch + 1
         return next(batches for number, batches in self._turns if number == epoch)
 
@@ -120,10 +134,10 @@ class SamplerEpochs:
             _reseed(used, seed, 0)
             return digest_of(used) != digest_of(self.first)
 
-    def _all_in_turn(self) -> Iterator[Sequence[Any]]:
-        """Yield the batches of each epoch from one copy of the sampler."""
-        sampler, rest, known = copy_of(self._start, self._data), None, self._at_start
-        for epoch in itertools.count():
+    def _all_in_turn(self, first: int) -> Iterator[Sequence[Any]]:
+        """Yield the batches of each epoch from one copy of the sampler, beginning with the epoch `first`."""
+        sampler, rest, known = copy_of(self._copies[first], self._data), None, self._at_start
+        for epoch in itertools.count(first):
             # The copy also gets what the script has assigned to its sampler meanwhile, as for a curriculum.
             parts, present = list(nested(sampler)), _attributes(self._sampler)
             for (depth, name), value in present.items():
@@ -132,6 +146,10 @@ class SamplerEpochs:
                     vars(parts[depth])[name] = value if fresh is None else fresh
             known = present
             batches, rest = self._list(sampler, epoch, rest)
+            if rest is None and (after := copy_of(sampler, self._data)) is not None:
+                kept = (0, *range(epoch - KEPT_EPOCHS, epoch + 1))
+                self._copies = {number: self._copies[number] for number in kept if number in self._copies}
+                self._copies[epoch + 1] = after
             yield batches
 
     def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[Sequence[Any], _Rest | None]:
