@@ -89,7 +89,8 @@ for epoch in range(9):
     for index, inputs in enumerate(loader):
         (model(inputs.to(device)).square().mean() / 4).backward()
         if (index + 1) % 4 == 0:
-            begin("a step")
+            # An epoch's first and last steps record the script's state. They are half of the steps, but no usual ones.
+            begin("a step" if 4 < index + 1 < len(loader) else "")
             optimizer.step()
             optimizer.zero_grad()
             begin("a first micro-batch")
