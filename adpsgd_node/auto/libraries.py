@@ -108,6 +108,21 @@ def _patch_keras(keras: ModuleType, _run: str) -> None:
         return fit(*given, **named)
 
 
+def _patch_opacus(optimizers: ModuleType, _run: str) -> None:
+    """Refuse private training. All optimizers of Opacus call this constructor."""
+    create = optimizers.DPOptimizer.__init__
+
+    @Patch.OPACUS.over(optimizers.DPOptimizer, "__init__")
+    def refusing(*given: Any, **named: Any) -> None:
+        if children.is_watching():
+            raise ConfigError(
+                "--auto cannot follow this script: it trains with Opacus, whose privacy accounting would be false. "
+                "Several nodes draw their batches in another way, and may train more samples than the script counts. "
+                "Train on one machine, or with Opacus's own distributed mode"
+            )
+        create(*given, **named)
+
+
 def _patch_transformers(trainers: ModuleType, _run: str) -> None:
     """Give each Trainer of Transformers, and so of TRL, the callback of adpsgd-node."""
     train = trainers.Trainer.train
@@ -203,6 +218,7 @@ LIBRARIES: dict[str, tuple[Callable[[ModuleType, str], None], Feature]] = {
     "torchdata.stateful_dataloader": (_patch_torchdata, _STATEFUL),
     "keras": (_patch_keras, _KERAS),
     "tf_keras": (_patch_keras, _KERAS),
+    "opacus.optimizers.optimizer": (_patch_opacus, Feature("check for Opacus", lambda: True)),
     "transformers.trainer": (_patch_transformers, Feature("follow a Trainer", _uses("transformers.trainer"))),
     "lightning.pytorch": (_patch_lightning, Feature("follow a Trainer", _uses("lightning.pytorch.trainer.trainer"))),
     "pytorch_lightning": (_patch_lightning, Feature("follow a Trainer", _uses("pytorch_lightning.trainer.trainer"))),

@@ -239,7 +239,9 @@ class PlainLoop:
         # A backward pass on the meta device only counts operations, as litgpt's does before it trains.
         if self._node is None and self._waits and not _is_on_meta(losses):
             self._join_if_training(losses)
-        if self._node is not None and (weight := ITERATIONS.backward_weight):
+        if self._training is None or self._training.loop.passes.only_collects:
+            return
+        if weight := ITERATIONS.backward_weight:
             self._loss.backward(losses, gradients, weight)
             if self._summed.steps_left:
                 self._summed.backward(losses)
@@ -374,7 +376,7 @@ class PlainLoop:
         if loop.passes.current is not None:
             loop.driver.before_first_batch(loop.passes.current, at_join=True)
 
-    def before_step(self, optimizer: Optimizer, closure: Any) -> None:
+    def before_step(self, optimizer: Optimizer, closure: Any, *, is_in_backward: bool) -> None:
         """Check a step that comes before the script has joined. closure: the step's last argument."""
         # With a closure, the backward pass is yet to come.
         if self._waits and self._latest is not None and callable(closure):
@@ -388,6 +390,12 @@ class PlainLoop:
         is_overdue = self._unjoined_steps > MAX_UNJOINED_STEPS if is_later else _has_gradient(optimizer)
         if self._waits and is_overdue:
             with self._unless_unshared(), self._refusing([optimizer]):
+                if is_in_backward:
+                    raise ConfigError(
+                        f"--auto cannot share this script's steps: {described(optimizer)} makes its step in a hook of "
+                        "the backward pass, which does not run in the iterations that other nodes train. Call "
+                        "`optimizer.step()` after `backward()`, with one optimizer for all parameters"
+                    )
                 raise ConfigError(
                     f"--auto cannot divide this script's data among the nodes: {described(optimizer)} makes a step, "
                     f"but {why_not_seen()}"

@@ -211,7 +211,8 @@ class ScriptWatch:
         if children.is_fork():
             return
         if self._may_join():
-            self._plain.before_step(optimizer, named.get("closure") or given[-1])
+            closure = named.get("closure") or given[-1]
+            self._plain.before_step(optimizer, closure, is_in_backward=self._open_backwards > 0)
         if (training := self.trainings.present) is not None:
             if optimizer not in training.optimizers.own and has_model(optimizer):
                 self.trainings.own_steps.note(optimizer)

@@ -60,6 +60,7 @@ class Patch(enum.Enum):
         "start further ranks under `--auto`",
     )
     KERAS = Scope.AUTO, "`Model.fit` of Keras", "refuse a backend other than torch at once"
+    OPACUS = Scope.AUTO, "`DPOptimizer.__init__` of Opacus", "refuse private training, whose accounting would be false"
     FILES = (
         Scope.ALL,
         "`torch.save`, `serialize_file` of safetensors, `open`, and `rename`, `replace`, `remove`, `unlink`, `link`, "

@@ -600,6 +600,8 @@ class Loop:
     def begin_step(self) -> bool:
         """Prepare for the first optimizer step of a round; return whether the round is a no-op."""
         steps, passes = self.steps, self.passes
+        if passes.only_collects:
+            self.driver.step_follows_collecting()
         if self.uses is not None and self.uses.is_in_pause:
             self.uses.end_pause()
         has_validated = ITERATIONS.evaluations != self.validations.calls and self._note_evaluations()

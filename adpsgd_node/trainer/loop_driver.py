@@ -92,6 +92,9 @@ class LoopDriver(abc.ABC):
 
     # The steps
 
+    def step_follows_collecting(self) -> None:  # noqa: B027 - most drivers have nothing to do here
+        """Note that a step begins while `Passes.only_collects` is set."""
+
     def after_step(self) -> None:  # noqa: B027 - most drivers have nothing to do here
         """Note that a round of optimizer steps has ended, also a no-op step."""
 

@@ -162,6 +162,11 @@ class PlainDriver(EpochDriver):
 
     # The steps
 
+    def step_follows_collecting(self) -> None:
+        assert isinstance(self.cadence, BatchCadence), "only a loader has passes"
+        if self.cadence.prove_by_step():
+            self._training_readings.append(self._latest_reading)
+
     def after_step(self) -> None:
         self._has_ended_step = True
 
@@ -176,6 +181,8 @@ class PlainDriver(EpochDriver):
         if not ITERATIONS.is_on:
             return
         loop, position = self.loop, self._position
+        if loop.passes.only_collects:  # a `GradScaler` has skipped the step
+            self.step_follows_collecting()
         position.steps += 1
         self.planner.step_weight = 1.0
         self.cadence.step_ended()
@@ -476,10 +483,13 @@ class PlainDriver(EpochDriver):
 
     def before_first_batch(self, this: Pass, *, at_join: bool = False) -> None:
         loop = self.loop
-        if self._leaving is not None and self._rounds is not None and self.in_trainer():
-            reading = self._latest_reading = self._reading if at_join else place_of_reading()
-            self.pass_is_elsewhere = bool(self._training_readings) and reading not in self._training_readings
+        if self.in_trainer():
+            self._latest_reading = self._reading if at_join else place_of_reading()
+            known = self._training_readings
+            self.pass_is_elsewhere = bool(known) and self._latest_reading not in known
             ITERATIONS.only_looks = this.is_elsewhere = self.pass_is_elsewhere
+        if self._leaving is not None and self._rounds is not None and self.in_trainer():
+            reading = self._latest_reading
             if not self._rounds.is_over_steps(reading):
                 self._leaving.first_batch(this, at_join=at_join, is_elsewhere=self.pass_is_elsewhere)
             if not self.pass_is_elsewhere:

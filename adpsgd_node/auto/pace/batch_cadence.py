@@ -8,6 +8,7 @@ have further backward passes, so a script that *fetches early* enters the first 
 before.
 
 A pass may only be an evaluation. So it is *unproven* until its first backward pass, and has only real batches so far.
+At a place where no pass has trained, it may only collect gradients, and so is unproven until its first step.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class ScriptPass:
     copies: set[int] = field(default_factory=set)
     """The indices of the copies that the pass has yielded while it was unproven, as no samples were left."""
     first_plan: Plan = DRY_STEP
+    lead: int = 0
+    """The batches before its first backward pass, if the pass has stayed unproven after that one; else 0."""
     has_ended: bool = False
 
 
@@ -92,6 +95,8 @@ class BatchCadence:
         self._position, self._accumulation = planner.position, planner.accumulation
         self._generators = DrawnGenerators()
         self._unproven: ScriptPass | None = None
+        self._collecting: ScriptPass | None = None
+        """The unproven pass, if that needs a step to be proven, and has yielded the script's latest batch."""
         self._waiting = deque[_Batch]()
         self._entered: _Batch | None = None
         """The batch of the present iteration, until its backward pass."""
@@ -154,6 +159,8 @@ class BatchCadence:
     def after_unproven_batch(self, this: ScriptPass, *, is_copy: bool) -> None:
         """Let the iterations of a new pass be computed, and plan its first step in case the pass trains."""
         self._unproven, self.gave_copy = this, is_copy
+        is_between_steps = not (self._is_within_step() or self._accumulation.backwards)
+        self._collecting = this if this.inner.is_elsewhere and is_between_steps else None
         if is_copy:
             this.copies.add(this.handed - 1)
         if self._is_within_step():
@@ -173,7 +180,8 @@ class BatchCadence:
         if self._accumulation.backwards:  # the step has begun in the pass before
             return Plan(Turn.IDLE if self._plan.turn is Turn.DRY else self._plan.turn, self._plan.position)
         fits = this.length is None or this.length >= self._step_batches
-        return self._planner.plan(can_repeat=False, may_divide=fits and self._knows_lag, first=self._lead)
+        may_divide = fits and self._knows_lag and this is not self._collecting
+        return self._planner.plan(can_repeat=False, may_divide=may_divide, first=self._lead)
 
     def joined(self, this: ScriptPass, *, lead: int) -> None:
         """Go on with the pass in whose first backward pass the script has joined.
@@ -210,6 +218,22 @@ class BatchCadence:
         self._fetches = self._steps_on_batch = 0
         if self._knows_lag:
             this.inner.held_ahead = self._held_ahead
+
+    def prove_by_step(self) -> bool:
+        """Make a pass train whose backward passes so far a step follows; return whether there is such a pass."""
+        this, passes = self._collecting, self._loop.passes
+        self._collecting, passes.only_collects = None, False
+        if this is None or not this.lead:
+            return False
+        ITERATIONS.only_looks = False
+        passes.step_follows(this.inner, this.lead)
+        if this.inner is passes.current:
+            self._adopt(this)
+            held = min(this.lead - 1, self._held_ahead if self._knows_lag else this.lead)
+            while len(self._waiting) > held:
+                self._waiting.popleft()
+            self._lead, self._accumulation.backwards = this.lead, this.handed - held
+        return True
 
     def go_on_with(self, this: ScriptPass) -> None:
         """Make a new pass the training pass at once, if the script `reads_on`, as it does from an endless generator."""
@@ -286,7 +310,7 @@ class BatchCadence:
         prefers_last_copy: whether the step with the last batch of the pass is best dry.
         most_copies: the copies that the pass has room for. A step that might need more is real and whole.
         """
-        number = self.handed
+        number, self._collecting = self.handed, None
         if not self._step_fetches:
             self._fetches_late = not ITERATIONS.awaits_call
         self._fetches += 1
@@ -426,9 +450,14 @@ class BatchCadence:
     def before_backward(self) -> None:
         if ITERATIONS.awaits_call:  # the script calls no module
             self.before_first_call()
+        self._loop.passes.only_collects = self._collecting is not None and not self._collecting.inner.trains
         self._accumulation.before_backward()
 
     def after_backward(self, calls: tuple[Site, ...]) -> None:
+        if self._collecting is not None and self._loop.passes.only_collects:
+            self._collecting.lead = self._collecting.lead or self._collecting.handed
+            ITERATIONS.expect_no_step()
+            return
         if self._unproven is not None and self._unproven.inner is self._loop.passes.current:
             self._adopt(self._unproven)
         elif not (self._knows_lag or self._accumulation.backwards):
@@ -436,7 +465,7 @@ class BatchCadence:
         if self._fetches_early and self.current is not None:
             self.current.inner.waiting = sum(bool(batch.weight) for batch in self._waiting)
         self._accumulation.after_backward(calls)
-        self._entered, self._unproven, self._fetches = None, None, 0
+        self._entered, self._unproven, self._collecting, self._fetches = None, None, None, 0
 
     def _measure_lag(self) -> None:
         """Find the batches that the script holds between two steps, at the first backward pass of a later step.

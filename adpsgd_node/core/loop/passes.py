@@ -9,7 +9,8 @@ are drawn again later.
 
 When a pass begins, nothing shows yet whether the script will train on it. So every pass begins as a *candidate*, and
 becomes the training pass at its first backward pass. A candidate that never has a backward pass is an evaluation: it
-gets all batches, and counts none.
+gets all batches, and counts none. Under `--auto`, a candidate at a place of the script where no pass has trained may
+only collect gradients, and so becomes the training pass at its first step.
 
 Training pass k ends with the first whole step after which the run has trained k + 1 epochs, at the latest after
 `len(loader)` batches. If the run is past epoch k already, or has ended, the pass is *skipped*: it has no-op batches,
@@ -229,6 +230,8 @@ class Passes:
         """
         self.last_step: list[Batch] | None = None
         """The batches of the step that has ended last, as `step_under_way` has returned them."""
+        self.only_collects = False
+        """Whether the latest backward pass was on a candidate that does not train unless a step follows."""
         self.ledger = ledger
         self.ends_passes = True
         """Whether a pass ends when the run has trained its epoch; see `leave_ends_to`."""
@@ -328,6 +331,8 @@ class Passes:
 
     def gradient(self, optimizer: int, parameter: Hashable) -> None:
         """Note that a watched parameter has got a gradient. Backward passes are counted from these events."""
+        if self.only_collects:
+            return
         if self._has_new_batch or self._candidates:
             self.backward()
         count = self._gradients[optimizer, parameter] = self._gradients[optimizer, parameter] + 1
@@ -356,6 +361,17 @@ class Passes:
         self._new_backwards, self._has_new_batch = self._new_backwards + self._has_new_batch, False
         if self._new_backwards > self._backwards:
             self._backwards = self._new_backwards
+
+    def step_follows(self, this: Pass, lead: int) -> None:
+        """Make a candidate the training pass, as a step follows the backward passes for which it `only_collects`.
+
+        lead: the batches that the loop had taken at the first of these backward passes.
+        """
+        if this in self._candidates:  # else the pass has ended before the step
+            read_ahead = max(self.read_ahead, lead)
+            self.backward()
+            self.read_ahead, self._backwards = read_ahead, this.taken - lead + 1
+            self._new_backwards = self._backwards
 
     def train_on(self, this: Pass) -> None:
         """Make a candidate the training pass."""

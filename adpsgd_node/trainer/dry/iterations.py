@@ -381,6 +381,10 @@ class Iterations:
         if self.listener is not None:
             self.listener.after_backward(sites)
 
+    def expect_no_step(self) -> None:
+        """Note that the latest backward pass may only have collected gradients, and so makes no later step real."""
+        self._has_stray_backward = self.only_looks = True
+
     def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, *given: Any, **named: Any) -> None:
         """Do what the script can see of a backward pass. The further arguments are those of `autograd.backward`."""
         calls = self.calls

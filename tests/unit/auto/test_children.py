@@ -129,3 +129,13 @@ def test_fit_of_keras_without_torch_is_refused_at_once(tmp_path: Path, name: str
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=on_clock(100), check=False)
     assert (done.returncode, done.stdout) == (1, "")
     assert "it trains a Keras model with jax" in done.stderr
+
+
+def test_an_optimizer_of_opacus_is_refused_at_once(tmp_path: Path) -> None:
+    (folder := tmp_path / "opacus/optimizers").mkdir(parents=True)
+    (folder / "optimizer.py").write_text("class DPOptimizer:\n    def __init__(self): print('is created')\n")
+    (tmp_path / "train.py").write_text("from opacus.optimizers.optimizer import DPOptimizer\nDPOptimizer()\n")
+    command = [sys.executable, AUTO, "run", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=on_clock(100), check=False)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "it trains with Opacus, whose privacy accounting would be false" in done.stderr
