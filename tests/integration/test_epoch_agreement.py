@@ -108,7 +108,7 @@ async def together(
 
 def told(node: NodeProcess, word: str) -> list:
     lines = (line.partition(f" {word} ")[2] for line in node.text().splitlines())
-    return [json.loads(line) for line in lines if line and line[0] in '"0123456789[' and " " not in line]
+    return [json.loads(line) for line in lines if line and line[0] in '"-0123456789[' and " " not in line]
 
 
 async def ended(group: list[NodeProcess]) -> None:
