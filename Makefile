@@ -58,14 +58,14 @@ IN_CI := not slow and not campaign
 test: $(STAMP)
 	$(PYTEST) --dist loadfile -m "not extended and $(IN_CI)"
 
-# The rest of what CI runs: the other tests with real nodes, the files that take longest, and the tests with earlier
+# The rest of what GitHub runs for each change: the other tests with real nodes, the files that take longest, and the tests with earlier
 # releases, which need the git history. ONLY_TESTS: further arguments of pytest, such as folders.
 test-extended: $(STAMP)
 	$(PYTEST) --dist loadfile -m "extended and $(IN_CI)" $(ONLY_TESTS)
 
-# Both in one run.
+# The fast tests and the essential ones of the extended, for .ci/run: what two processors can run in a quarter of an hour.
 test-ci: $(STAMP)
-	$(PYTEST) --dist loadfile -m "$(IN_CI)"
+	$(PYTEST) --dist loadfile -m "essential and $(IN_CI)"
 
 # Slow tests are shared out one by one, not by files. Those with many nodes then get the machine to themselves, in a run
 # without workers. The marks of xdist cannot group them: version 3.8 silently ignores these under pytest 9.2.

@@ -26,7 +26,7 @@ jobs:
     name: ${{ matrix.name }}
     strategy:
       fail-fast: false
-      matrix: # together, these are what .ci/run does on one machine
+      matrix: # .ci/run has one machine, and so runs only a part of the extended tests
         include:
           - { name: checks and fast tests, verbs: check test }
           - { name: real nodes, verbs: test-extended, tests: tests/integration tests/released }

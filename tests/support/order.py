@@ -18,6 +18,17 @@ FAST_WITH_NODES = (
     "tests/integration/test_auto.py::test_the_regression_example_saves_the_runs_model_on_both_nodes",
 )
 """What `make test` runs of these folders. The rest is `extended`: it takes long, or needs the git history."""
+ESSENTIAL = (
+    "tests/conformance/",
+    "tests/integration/test_beside_one_machine.py",
+    "tests/integration/test_step_cost.py",
+    "tests/properties/",
+    "tests/released/",
+    "tests/simulation/",
+    "tests/unit/auto/pace/",
+    "tests/unit/test_",
+)
+"""The extended tests that `make test-ci` has time for, besides those with the mark `guarantee`."""
 COMPUTING_LIMIT_S = 600
 """Time limit of slow tests without real nodes: they compute all the time."""
 
@@ -44,6 +55,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.nodeid.startswith(WITH_NODES) and not item.nodeid.startswith(FAST_WITH_NODES):
             item.add_marker(pytest.mark.extended)  # after sorting, which starts with the files that mark themselves
         marks = {mark.name for mark in item.iter_markers()}
+        if "extended" not in marks or "guarantee" in marks or item.nodeid.startswith(ESSENTIAL):
+            item.add_marker(pytest.mark.essential)
         if "slow" in marks and "timeout" not in marks and not item.nodeid.startswith(WITH_NODES):
             item.add_marker(pytest.mark.timeout(COMPUTING_LIMIT_S))
 
