@@ -58,6 +58,7 @@ class LoopLength:
         self._counter: tuple[Hashable, int] | None = None
         """The key of the counter of steps, and its growth in a step."""
         self._pass_lengths: set[int] = set()
+        """The numbers of batches in the passes that were read."""
         self._by_passes: dict[Hashable, tuple[int, int, int | None]] = {}
         """For each count of the outermost loop: its last value, the pass of that value, and its growth in a pass."""
 

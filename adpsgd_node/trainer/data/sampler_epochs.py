@@ -82,9 +82,8 @@ class SamplerEpochs:
         """Whether one copy of the sampler lists all epochs, one after the other."""
         self._state = {key for key, value in _attributes(used).items() if before.get(key) is not value}
         """The attributes that the sampler changes itself while it is iterated, by depth and name."""
-        self._copies = {0: copy_of(sampler, data)} if self.in_turn else {}
-        """Copies of such a sampler from before epoch 0, and from before the latest epochs."""
-        self._at_start = _attributes(sampler)
+        self._copies = {0: (copy_of(sampler, data), _attributes(sampler))} if self.in_turn else {}
+        """Copies of such a sampler from before epoch 0 and the latest epochs, with the script's attributes by then."""
         self._can_list_again = used is not None and not self.endless
         self._first_is_current = True
         self._turns: Iterator[tuple[int, Sequence[Any]]] = iter(())
@@ -136,7 +135,8 @@ class SamplerEpochs:
 
     def _all_in_turn(self, first: int) -> Iterator[Sequence[Any]]:
         """Yield the batches of each epoch from one copy of the sampler, beginning with the epoch `first`."""
-        sampler, rest, known = copy_of(self._copies[first], self._data), None, self._at_start
+        start, known = self._copies[first]
+        sampler, rest = copy_of(start, self._data), None
         for epoch in itertools.count(first):
             # The copy also gets what the script has assigned to its sampler meanwhile, as for a curriculum.
             parts, present = list(nested(sampler)), _attributes(self._sampler)
@@ -149,7 +149,7 @@ class SamplerEpochs:
             if rest is None and (after := copy_of(sampler, self._data)) is not None:
                 kept = (0, *range(epoch - KEPT_EPOCHS, epoch + 1))
                 self._copies = {number: self._copies[number] for number in kept if number in self._copies}
-                self._copies[epoch + 1] = after
+                self._copies[epoch + 1] = after, known
             yield batches
 
     def _list(self, sampler: Any, epoch: int, rest: _Rest | None = None) -> tuple[Sequence[Any], _Rest | None]:

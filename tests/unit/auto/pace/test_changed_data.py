@@ -83,6 +83,10 @@ CHANGES = {
         COUNTING + SAMPLED,
         "sampler.allowed = range(50 * epoch, 80 + 70 * epoch)",
     ),
+    "attribute that returns": (
+        f"{COUNTING}sampler.allowed = usual = range(80)\n{SAMPLED}",
+        "sampler.allowed = range(80, 160) if epoch % 2 else usual",
+    ),
     "another sampler": (
         f"loader = {SHUFFLED}",
         "if epoch == 2: loader.batch_sampler.sampler = torch.utils.data.SubsetRandomSampler(2 * list(range(40)))",
