@@ -294,7 +294,8 @@ class Script:
     def _should_stop(self) -> bool:
         header, limit = self._header, self._options.max_steps
         target = header.target_samples
-        reached = bool(target) and header.global_samples >= target
+        # The daemon's count may lack the latest steps, so a script's own count applies, too, as in `trainer/progress`.
+        reached = bool(target) and max(header.global_samples, header.samples) >= target
         return header.command is Command.STOP or reached or bool(limit and header.step >= limit)
 
     def _stored(self) -> list[StoredTensor]:
