@@ -63,7 +63,7 @@ test: $(STAMP)
 test-extended: $(STAMP)
 	$(PYTEST) --dist loadfile -m "extended and $(IN_CI)" $(ONLY_TESTS)
 
-# The fast tests and the essential ones of the extended, for .ci/run: what two processors can run in a quarter of an hour.
+# The fast tests and the essential ones of the extended, which are all that .ci/run has time for.
 test-ci: $(STAMP)
 	$(PYTEST) --dist loadfile -m "essential and $(IN_CI)"
 

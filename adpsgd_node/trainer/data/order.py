@@ -405,7 +405,13 @@ def order_of(
     # A loader without shuffling, such as one for validation, must not fix the seed for the training loader.
     seed = 0 if ordered_items(sampler) is not None else agree(lambda: _script_seed(loader, sampler, rank))
     rows = length_of(loader.dataset)
-    if rows and size in (0, rows) and loader.batch_sampler is not None and _shuffles(sampler, loader.dataset, rank):
+    has_position_for_each_row = size in (0, rows)
+    if (
+        rows
+        and has_position_for_each_row
+        and loader.batch_sampler is not None
+        and _shuffles(sampler, loader.dataset, rank)
+    ):
         return ShuffledOrder(rows, sampler.batch_size, run, rank, drop_last=sampler.drop_last, seed=seed)
     return SamplerOrder(sampler, loader.dataset, run, rank, seed=seed, size=size)
 

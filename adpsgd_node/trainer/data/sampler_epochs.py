@@ -90,9 +90,9 @@ class SamplerEpochs:
         self._next_turn = 0
 
     def forget(self) -> bool:
-        """Let further lists follow what the script has changed in its sampler or data; return whether they can.
+        """Drop the listed epochs, as the script may have changed its sampler or data; return whether that is possible.
 
-        They cannot if the sampler never ends, or cannot be copied: each further list would advance its state.
+        It is not if the sampler never ends, or cannot be copied: each further list would advance its state.
         """
         if self._can_list_again:
             self._first_is_current, self._next_turn = False, 0
