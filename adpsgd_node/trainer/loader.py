@@ -199,7 +199,7 @@ class AssignedLoader:
         return self._orders[partner]
 
     def follow_changes(self) -> None:
-        """Give a pass that begins the data, the sampler and the batch size that the loader has at this moment."""
+        """Update the orders to the loader's present data, sampler and batch size. Call it before each pass."""
         passes, order = self.loop.passes, self.order()
         follows_training_pass = passes.current is not None and passes.current.closed
         if not (follows_training_pass and torch.is_grad_enabled()) or isinstance(order, RestOrder):

@@ -220,7 +220,7 @@ class BatchCadence:
             this.inner.held_ahead = self._held_ahead
 
     def prove_by_step(self) -> bool:
-        """Make a pass train whose backward passes so far a step follows; return whether there is such a pass."""
+        """Make the pass that has collected gradients the training pass, at a step. Return whether there is one."""
         this, passes = self._collecting, self._loop.passes
         self._collecting, passes.only_collects = None, False
         if this is None or not this.lead:
