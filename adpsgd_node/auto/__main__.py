@@ -81,7 +81,11 @@ def main() -> None:
             wording.reword_error(error)
         if (deferred := sys.modules.get("adpsgd_node.trainer.dry.deferred")) is not None:
             deferred.explain_missing_memory(error)
-        _end(error)
+        try:
+            if (script_watch := sys.modules.get("adpsgd_node.auto.script_watch")) is not None:
+                script_watch.WATCH.failed(error)
+        finally:
+            _end(error)
         if lacking := lacking_behind(error):
             raise ConfigError(f"adpsgd-node cannot follow this script: {lacking}") from error
         for message in LOST.messages.values() if not isinstance(error, ConfigError) else ():

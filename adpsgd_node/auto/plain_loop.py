@@ -47,6 +47,7 @@ from adpsgd_node.auto.losses.backward_loss import BackwardLoss
 from adpsgd_node.auto.losses.summed_loss import SummedLoss
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence
 from adpsgd_node.auto.pace.paced_batches import PacedBatches, SideBatches
+from adpsgd_node.auto.pace.true_batches import TrueBatches
 from adpsgd_node.auto.trainings.sequence import Trainings, UnsharedError
 from adpsgd_node.auto.trainings.training import ScriptTraining
 from adpsgd_node.core.loop.finish import FinishReason
@@ -224,7 +225,8 @@ class PlainLoop:
         """Return the iterator for a pass over the training data."""
         assert self._driver is not None, "a plain loop has joined"
         copies = self._copies.setdefault(loader, BatchCopies())
-        batches = PacedBatches(self._assigned(loader, iterate), self._cadence, self._driver.planner, copies)
+        kind = TrueBatches if self._driver.loop.way.is_backward_only else PacedBatches
+        batches = kind(self._assigned(loader, iterate), self._cadence, self._driver.planner, copies)
         self._paced_passes[batches] = iterate
         return batches
 
@@ -310,6 +312,8 @@ class PlainLoop:
         hook = register_optimizer_step_post_hook(except_for(self._in_pass, not_compiled(self._after_step)))
         training.at_end.callback(hook.remove)
         loop.listener = self
+        if loader is not None:
+            loop.way.note_loader(loader, index_sampler(loader))
         driver = PlainDriver(loop, has_loader=loader is not None, on_loop_end=training.loop_ended)
         self._driver = loop.drive_by(driver)
         training.is_in_loop, training.steps = driver.is_in_loop, lambda: driver.planner.position.steps
@@ -358,7 +362,8 @@ class PlainLoop:
         self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
         rest = self._paced(loader, iterate)
         holds_none = enclosing is not None and enclosing.is_read_directly and len(zipped) == 1
-        rest.adopt(handed, holds_none=holds_none)
+        own = next((early.batches for early in zipped if early.loader is loader), iter(()))
+        rest.adopt_early(own, handed, holds_none=holds_none)
         for early in (early for early in within_step if early.loader in self._side_loaders):
             early.rest = SideBatches(early.loader, early.batches, self._cadence)
         for early in zipped:
@@ -366,7 +371,7 @@ class PlainLoop:
                 early.rest = rest
             elif early.loader is not loader:
                 early.rest = partner = self._paced(early.loader, early.iterate)
-                partner.go_along(rest, early.handed)
+                partner.go_along_early(rest, early.batches, early.handed)
         loop.passes.backward()
         earlier_lead = record.earlier_lead if loop.restored.by_script else 0
         self._cadence.joined(rest.script_pass(handed), lead=1 if holds_none else earlier_lead)

@@ -107,6 +107,11 @@ class ScriptWatch:
         hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
         register_optimizer_step_pre_hook(except_for(self._parts.unchecked, _lazily_not_compiled(self._before_step)))
 
+    def failed(self, error: BaseException) -> None:
+        """Note the error that ends the script. Raises `SystemExit` if a repeated iteration may have caused it."""
+        if self.trainings.present is not None and not children.is_fork():
+            self.trainings.present.loop.way.failed(error)
+
     def end(self, *, succeeded: bool) -> bool:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
         self._plain.script_ended(succeeded=succeeded)

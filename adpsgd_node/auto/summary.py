@@ -69,6 +69,7 @@ class Summary:
             "loop": loop.driver.describe_loop(self._subject.place),
             "target": self._target(),
             "steps": self._steps(),
+            "way": loop.way.describe(),
             "differs": self._differences(),
         }
         text = "\n".join(f"  {name + ':':9}{printable(value)}" for name, value in rows.items())
@@ -81,7 +82,7 @@ class Summary:
             say(f"the loop is not what it first seemed, so the run's target is {rows['target']}")
         self._had_target = has_target
         # A node that is stopped in its first steps has yet to see the script's loop.
-        is_short_run = is_last and not loop.is_leaving
+        is_short_run = is_last and not (loop.is_leaving or loop.host.header.wants_restart)
         if not self._is_shown and (is_short_run or loop.steps.made >= FIRST_STEPS or age_s >= FIRST_S):
             self._is_shown = loop.division.says_why = True
             which = "the run" if loop.host.number == FIRST else f"training {loop.host.number}"
@@ -126,7 +127,8 @@ class Summary:
 
     def _differences(self) -> str:
         loop = self._loop
-        usual = "steps that other nodes train change no weights, and may repeat the last loss; each script "
+        loss = "" if loop.way.is_backward_only else ", and may repeat the last loss"
+        usual = f"steps that other nodes train change no weights{loss}; each script "
         return usual + (
             "has its own weights until it validates" if loop.agreement.is_on else "validates its own weights"
         )

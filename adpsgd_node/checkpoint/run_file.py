@@ -16,6 +16,7 @@ from adpsgd_node.checkpoint.json_fields import JsonFields
 from adpsgd_node.checkpoint.models.stored_model import PRETRAINED_FILES
 from adpsgd_node.core.assignment.order_seed import MAX_ORDER_SEED
 from adpsgd_node.core.gain.signal import Mode
+from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.core.run.best import MAX_KEY, Best, Choice, best_of
 from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
 from adpsgd_node.core.run.run_state import (
@@ -124,6 +125,7 @@ def encode_run(record: RunRecord) -> bytes:
         "reference_steps": state.reference_steps,
         "reference_rows": state.reference_rows,
         "had": list(map(astuple, state.had)),
+        "backward_only": state.backward_only,
         "left_open": record.open_revision,
         "asked": record.asked and {name: value or 0 for name, value in asdict(record.asked).items()},
         "checkpoints": record.checkpoints,
@@ -158,6 +160,7 @@ def decode_run(data: bytes) -> RunRecord:
             choice=Choice(_revision(choice), _best(choice)) if choice.values else None,
             best=_best(read),
             had=_had(read),
+            backward_only=Cause(read.count("backward_only", max(Cause))),
             best_since=read.count("best_since"),
             earlier_target=read.count("earlier_target"),
             target_steps=read.count("target_steps"),

@@ -26,6 +26,7 @@ from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.gain.rule import Gain
 from adpsgd_node.core.gain.signal import Mode
 from adpsgd_node.core.joining.adoption import RunProgress
+from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.core.membership.event import Advanced, PhaseChanged
 from adpsgd_node.core.membership.member import CONSENSUS_PHASES, HOLDING, Member, Phase
 from adpsgd_node.core.run.progress import ProgressCounter
@@ -56,7 +57,7 @@ from adpsgd_node.daemon.training import TrainerView
 from adpsgd_node.errors import AdpsgdError, JoinError, NameInUseError, PoisonedError
 from adpsgd_node.ids import Address, NodeId, RunId
 from adpsgd_node.model_buffer import ModelBuffer
-from adpsgd_node.model_buffer.header import Command, TrainerState
+from adpsgd_node.model_buffer.header import Command, Header, TrainerState
 from adpsgd_node.net.credentials import Credentials
 from adpsgd_node.net.transport import Transport
 from adpsgd_node.resume.training_folders import FIRST
@@ -278,6 +279,21 @@ class DaemonNode:
         if self.phase is Phase.JOINING:
             self.enter(Phase.IDLE)
 
+    def _follow_way(self, header: Header) -> None:
+        """Pass on the first cause for which the run shares only its backward passes, from the script and to it."""
+        own = Cause.OPTION if self.config.trainer.compute_calls else Cause(min(header.own_cause, max(Cause)))
+        if own and not self.run.state.backward_only:
+            self.run.note(replace(self.run.state, backward_only=own))
+        header.cause = self.run.state.backward_only
+
+    def takes_restart_request(self) -> bool:
+        """Return whether the script has ended only to start again in another way. Each request is returned once."""
+        if (model_buffer := self.training.model_buffer) is None or not model_buffer.header.wants_restart:
+            return False
+        model_buffer.header.wants_restart = 0
+        self.refresh()
+        return True
+
     def refresh(self) -> None:
         """Publish the run's progress to the trainer, and stop the trainer when the target is reached."""
         self.run_store.subtract_lost()
@@ -298,6 +314,7 @@ class DaemonNode:
             if (own := model_buffer.header.own_plateau) is not None:
                 self.run.note(replace(self.run.state, plateau=own))
             model_buffer.header.plateau = self.run.state.plateau
+            self._follow_way(model_buffer.header)
             model_buffer.header.ended_by_votes = self.target_reached and self.early_end.has_ended_run
         self.training.publish(totals.steps, totals.samples, store.target_samples, self.run.state.dataset_size)
         if model_buffer is not None and self.training.has_model:

@@ -59,6 +59,8 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
     )
     loop_of(node).compare_batch()
+    if assigned is not None and assigned.has_indices:
+        loop_of(node).way.note_loader(assigned.loader, index_sampler(assigned.loader))
 
 
 def stretch_schedule(scheduler: Any, where: Callable[[], RunSteps], steps: int, setting: str) -> None:

@@ -7,6 +7,8 @@ from typing import Any
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.weighted_backward import UNWEIGHTED
 
+BACKWARD_ONLY = "the nodes share only the backward passes, which a Trainer does by whole steps"
+
 
 class Accumulation(int):
     """A Trainer's own number of micro-batches in a step, with which `index % number` finds the ends of a divided step.

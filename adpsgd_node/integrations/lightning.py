@@ -216,6 +216,13 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._ending.finish(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+        try:
+            if self.node is not None:
+                loop_of(self.node).way.failed(exception)
+        finally:
+            self._give_up()
+
+    def _give_up(self) -> None:
         self._evaluating.close()
         self._close()
         if self.node is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from adpsgd_node.integrations.divided import StepCheck
+from adpsgd_node.integrations.divided import BACKWARD_ONLY, StepCheck
 from adpsgd_node.integrations.lightning_package import callbacks_of
 from adpsgd_node.source.gradient_hooks import change_of_gradient
 from adpsgd_node.trainer.loop import Loop
@@ -51,7 +51,9 @@ def divide_fit(trainer: Any, loop: Loop, *, fetches_itself: bool) -> DividedFit 
     if callbacks_of(trainer, "GradientAccumulationScheduler"):
         loop.division.decline("a GradientAccumulationScheduler changes the number of micro-batches")
     elif loop.division.is_on and trainer.accumulate_grad_batches > 1:
-        if trainer.strategy.handles_gradient_accumulation:
+        if loop.way.is_backward_only:
+            loop.division.decline(BACKWARD_ONLY)
+        elif trainer.strategy.handles_gradient_accumulation:
             loop.division.decline(f"{type(trainer.strategy).__name__} counts the micro-batches itself")
         elif fetches_itself:
             loop.division.decline("training_step takes its batches from a dataloader_iter")

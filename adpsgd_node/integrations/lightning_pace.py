@@ -138,8 +138,10 @@ class FitPace:
         if not self._fetches_itself:
             self._plan_batch()
         was_dry = self._is_dry
-        batch = NO_BATCH if was_dry else self.batches.real(remembers=self._paced.remembers)
-        if batch is NO_BATCH:
+        if self._loop.way.is_backward_only:
+            if (batch := self.batches.real(remembers=False)) is NO_BATCH:
+                raise StopIteration
+        elif (batch := NO_BATCH if was_dry else self.batches.real(remembers=self._paced.remembers)) is NO_BATCH:
             if not was_dry and (not self.batches.can_copy or (self._ends_with_stream(0) and self._is_alone())):
                 raise StopIteration
             batch, self._is_dry = self.batches.copy(), True
@@ -152,7 +154,8 @@ class FitPace:
     def _ends_with_stream(self, steps: int) -> bool:
         """Return whether a stream has ended, and so many more steps make the Trainer level with the run."""
         has_ended = self.batches.has_ended and self._loop.passes.shape is None
-        return has_ended and self._progress.count + steps >= self._paced.run_count()
+        is_level = self._loop.way.is_backward_only or self._progress.count + steps >= self._paced.run_count()
+        return has_ended and is_level
 
     def _is_alone(self) -> bool:
         """Return whether no other node can have the rows that a stream lacks of its length."""
@@ -210,7 +213,7 @@ class FitPace:
     def _catch_up(self) -> None:
         """Jump to the step at which the Trainer has caught up, but not beyond the last step of the epoch."""
         progress, loop = self._progress, self._loop
-        if not (self._is_behind and progress.is_automatic) or self._fetches_itself:
+        if not (self._is_behind and progress.is_automatic) or self._fetches_itself or loop.way.is_backward_only:
             return
         accumulation = self._trainer.accumulate_grad_batches
         goal = self._paced.head_start + loop.steps.steps_at(self._caught_up_at, 1.0)

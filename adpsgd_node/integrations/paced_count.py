@@ -11,10 +11,12 @@ from collections.abc import Callable
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.steps import RunSteps
 from adpsgd_node.integrations.common import ScriptLimit
+from adpsgd_node.trainer.data.whole_drawing import WholeDrawing
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.pacer import Pacer
+from adpsgd_node.trainer.shared_steps import SharedSteps
 
 
 class PacedCount:
@@ -27,6 +29,10 @@ class PacedCount:
         self._loop = loop
         self.limit = limit
         self._pacer = Pacer(loop)
+        self._shared = SharedSteps(loop)
+        self._drawing: WholeDrawing | None = None
+        self._uncounted = 0
+        """If only backward passes are shared: the samples of the present step that its pass has not counted yet."""
 
     def follow(self, count: Callable[[], int]) -> None:
         """Let the node read the Trainer's count, by which it names the agreement before an evaluation or a save."""
@@ -88,6 +94,10 @@ class PacedCount:
         """
         loop = self._loop
         turn = self._pacer.turn(self.position(count), end=end and self.position(end), can_repeat=can_repeat)
+        if loop.way.is_backward_only:
+            self._uncounted = self.position(count + 1) - self.position(count)
+            if (real := self._shared.choose(max(0, count - self.head_start), may_divide=False)) is not None:
+                turn = Turn.REAL if real[0] else Turn.DRY if can_repeat else Turn.IDLE
         if turn is Turn.IDLE:
             loop.skip_step(catching_up=not loop.steps.made)
         return turn
@@ -97,11 +107,22 @@ class PacedCount:
         steps = self._loop.steps
         if is_dry:
             self._loop.between_batches()
+        elif self._loop.way.is_backward_only:
+            self._count_true_batch()
         else:
             # A whole step always counts, so extra samples must not leave the run behind its end.
             steps.least = 0 if is_divided or steps.least_weight < 1 else self.position(count + 1)
         if ITERATIONS.is_on:
             ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
+
+    def _count_true_batch(self) -> None:
+        """Add the batch of a real iteration to the latest pass. A step's first batch has all its samples."""
+        self._shared.limit_extra_samples()
+        if isinstance(drawing := self._loop.latest_drawing, WholeDrawing):
+            if self._drawing not in (None, drawing):
+                self._loop.passes.leave(self._drawing.this)
+            samples, self._uncounted, self._drawing = self._uncounted, 0, drawing
+            drawing.count(samples)
 
     @property
     def remembers(self) -> bool:
@@ -113,7 +134,7 @@ class PacedCount:
         if ITERATIONS.is_on:  # or else a callback has detached the node
             ITERATIONS.pause()
         loop, steps, run = self._loop, self._loop.steps, self._loop.run()
-        if steps.no_op or run.ended:
+        if steps.no_op or run.ended or loop.way.is_backward_only:
             return True
         position, size = self.position(count), loop.epoch_samples
         if not is_divided and steps.least_weight == 1:

@@ -127,6 +127,8 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         # A callback is given neither its Trainer nor the other callbacks, but their handler is on the stack.
         self._callbacks = next((one.callbacks for one in callers() if isinstance(one, CallbackHandler)), [])
         trainer = next((one for one in callers() if isinstance(one, Trainer)), None)
+        if trainer is None:
+            loop.way.keep_repeating()
         self._memory = TrainerMemory(trainer, state, loop, paced, self)
         self._unpatch.callback(self._memory.close)
         self._own_best = OwnBestWarning(

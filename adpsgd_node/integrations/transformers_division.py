@@ -18,7 +18,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers.trainer import Trainer
 
-from adpsgd_node.integrations.divided import Accumulation, StepCheck
+from adpsgd_node.integrations.divided import BACKWARD_ONLY, Accumulation, StepCheck
 from adpsgd_node.source.gradient_hooks import change_of_gradient
 from adpsgd_node.system.library_names import first_lacking, lacks
 from adpsgd_node.trainer.loop import Loop
@@ -160,7 +160,7 @@ def divide_trainer(trainer: Any, loop: Loop) -> TrainerDivision | None:
     """Divide a Trainer's steps if it accumulates gradients and the run divides; else return None."""
     if not loop.division.is_on or trainer.args.gradient_accumulation_steps < 2:
         return None
-    if obstacle := _obstacle(trainer, loop):
+    if obstacle := BACKWARD_ONLY if loop.way.is_backward_only else _obstacle(trainer, loop):
         loop.division.decline(obstacle)
         return None
     return TrainerDivision(trainer, loop)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from transformers.trainer import Trainer
 
 from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.paced_count import PacedCount
 from adpsgd_node.integrations.transformers_division import counts_own_calls, divide_trainer, methods_of_step
 from adpsgd_node.integrations.transformers_totals import StepTotals
@@ -64,8 +65,10 @@ class PacedTrainer:
         self._has_epoch_begun_pass = False
         self._first = self._known = 0
         self._has_passed_epochs = False
-        self._division = divide_trainer(trainer, loop)
         self._omits_training_step = _cannot_repeat_step(trainer, loop)
+        if self._omits_training_step:
+            loop.way.keep_repeating()
+        self._division = divide_trainer(trainer, loop)
         self._copies = BatchCopies()
         self._totals = StepTotals(trainer)
         self._items: Any = None
@@ -109,7 +112,8 @@ class PacedTrainer:
 
         known: the count that an earlier start has reached. Up to there, callbacks hear only of the epochs.
         """
-        self._first, self._known = first, known
+        if not self._loop.way.is_backward_only:  # else the Trainer catches up by dry steps on the true batches
+            self._first, self._known = first, known
 
     def set_count(self, count: int) -> None:
         """Move `global_step` over steps that have no loss."""
@@ -192,9 +196,14 @@ class PacedTrainer:
         self._asks_for_batches = True
         self._totals.begin_step()
         division, end = self._division, self._epoch_end
-        can_repeat = self._has_epoch_begun_pass and self._copies.has_batch
+        is_backward_only = self._loop.way.is_backward_only
+        can_repeat = self._has_epoch_begun_pass and (self._copies.has_batch or is_backward_only)
         turn = self._paced.begin_step(self._trainer.state.global_step, end=end, can_repeat=can_repeat)
         self._has_epoch_begun_pass = True
+        if is_backward_only:
+            samples, items = self._own["get_batch_samples"](batches, own_count, *given, **named)
+            self._loss, self._dry_batches = 0.0, len(samples) * (turn is Turn.DRY)
+            return (samples, items) if samples else self._end_epoch()
         if turn is not Turn.DRY:
 
             def fetch(source: Iterator[Any], count: int) -> Any:
@@ -237,7 +246,7 @@ class PacedTrainer:
             return step(*given, **named)
         count, is_dry = self._trainer.state.global_step, self._dry_batches > 0
         self._paced.begin_iteration(count, is_dry=is_dry, is_divided=self._is_divided)
-        if is_dry:
+        if is_dry and not self._loop.way.is_backward_only:
             if not self._omits_training_step:
                 step(*given, **named)
             return self._loss / self._dry_batches
@@ -257,6 +266,11 @@ class PacedTrainer:
         if self._division is not None:
             self._division.step_ended()
         self.has_own_loop = not self._asks_for_batches
+        if self.has_own_loop and self._loop.way.is_backward_only:
+            raise ConfigError(
+                "the nodes cannot share only the backward passes of this Trainer, as its loop does not call "
+                "`get_batch_samples`: start all nodes with --repeat-calls"
+            )
         if not self.has_own_loop:
             self._settle_count(state)
             self._totals.end_step(self._weight_in_totals)

@@ -328,6 +328,10 @@ class Header(OrderedFields, ctypes.Union):
     """Seconds that the script has spent on dry iterations between its real ones. They are no part of `no_op_s`."""
     makes_all_steps = _Field(_TRAINER + 696, WHOLE, int)
     """1 if the script's loop is as long on each node as on one machine, so that the run saves no time."""
+    own_cause = _Field(_TRAINER + 472, WHOLE, int)
+    """The `Cause` for which this script asks the run to share only its backward passes. Any rank may write it."""
+    wants_restart = _Field(_TRAINER + 480, WHOLE, int)
+    """1 if the script has ended only to start again in that way. The daemon sets it to 0 once the script is gone."""
     remarks = _Text(_REMARKS, REMARKS_BYTES)
     """What the trainer wants the node's last log line to say; see `add_remark`."""
 
@@ -360,6 +364,8 @@ class Header(OrderedFields, ctypes.Union):
     """Request for the trainer to sample the gradient of its next step; 0 means no request."""
     ended_by_votes = _Field(_DAEMON + 424, WHOLE, int)
     """1 if the run has reached a target that the votes of the scripts have lowered."""
+    cause = _Field(_DAEMON + 432, WHOLE, int)
+    """The `Cause` for which the run shares only its backward passes; 0 if it does not."""
     plateau = _Plateau(_DAEMON + 192)
     """The run's state of the script's `ReduceLROnPlateau`."""
     reference = _StepSize(_DAEMON + 256)

@@ -240,7 +240,7 @@ class _JoinAttempt:
         attached = connection.attached
         header = connection.model_buffer.header
         training = replace(
-            training, scale_lr=training.scale_lr or attached.scale_lr, compute_calls=attached.compute_calls
+            training, scale_lr=training.scale_lr or attached.scale_lr, repeat_calls=attached.repeat_calls
         )
         make_engine = partial(_copy_engine, on_wait=WaitCounter(header).add)
         replica = self._replica = _replica(inventory, connection, make_engine)

@@ -34,6 +34,7 @@ from adpsgd_node.trainer.data.order import (
     SamplerOrder,
     ShuffledOrder,
     layout_of,
+    length_of,
     order_of,
     shown_epoch,
 )
@@ -42,6 +43,8 @@ from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.shard import Shard, samples_in
 from adpsgd_node.trainer.data.stream_position import RowCount
+from adpsgd_node.trainer.data.whole_drawing import WholeDrawing
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.random_numbers.seeds import chosen_seed
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -50,6 +53,7 @@ from adpsgd_node.trainer.search import callers
 
 NO_BATCH: Any = object()
 """Stands for the batch of a pass that has none."""
+_NOT_STARTED: Iterator[Any] = iter(())
 
 
 def plain_loader(loader: Any) -> Any:
@@ -242,7 +246,15 @@ class AssignedLoader:
         elif self.loop.passes.trained:
             self._orders.clear()
         prefetch = self.loader.num_workers * (self.loader.prefetch_factor or 0)
-        return self.loop.begin(self.order(), PassForm(data=self.loader.dataset, prefetch=prefetch), self.shown_epoch())
+        form = PassForm(data=self.loader.dataset, prefetch=prefetch)
+        drawing = self.loop.begin(order := self.order(), form, self.shown_epoch())
+        if isinstance(drawing, WholeDrawing) and not order.endless:
+            drawing.length = (
+                max(order.length, length_of(self.loader) or 0) if self.loop.rank.count > 1 else order.length
+            )
+            if self.loop.driver.by_framework and not self.loop.passes.trained:
+                drawing.first = self.loop.driver.position() % order.size // order.batch
+        return drawing
 
     def batches(self, drawing: Drawing | None, first: int = 0, *, partner: bool = False) -> Iterator[Any]:
         """Start the loader's original iterator, and return it.
@@ -276,7 +288,8 @@ class AssignedLoader:
         """
         loader, replaced = self.loader, {}
         stream = self._batches is None and not isinstance(loader.dataset, IterDataPipe | Shard)
-        reads_shard = stream and drawing is not None and not drawing.this.after_end
+        is_divided = drawing is not None and not (drawing.this.after_end or isinstance(drawing, WholeDrawing))
+        reads_shard = stream and is_divided
         if drawing is not None and self._batches is not None:
             forget_position(loader)
         if reads_shard:
@@ -439,7 +452,7 @@ class Batches(PassIterator):
         self._drawing = None if partner else assigned.begin()
         self._has_partner = partner is not None
         draws = self._drawing is not None and assigned.has_indices  # its workers start once the first batch is drawn
-        self._batches = iter(()) if draws else assigned.batches(partner or self._drawing, partner=partner is not None)
+        self._batches = _NOT_STARTED if draws else assigned.batches(partner or self._drawing, partner=self._has_partner)
 
     def __reduce__(self) -> Any:
         return iter, ((),)  # a worker process may get a whole Trainer with its iterators, but never reads them
@@ -465,8 +478,14 @@ class Batches(PassIterator):
         if loop.goes_on(drawing):
             if (batch := self._load(drawing)) is not NO_BATCH:
                 return batch
-            loop.passes.exhaust(drawing.this)
+            if not self._is_read_ahead:
+                loop.passes.exhaust(drawing.this)
         raise self._ended()
+
+    @property
+    def _is_read_ahead(self) -> bool:
+        """Whether a Trainer counts this pass's batches only at their iterations, and so must end the pass itself."""
+        return isinstance(self._drawing, WholeDrawing) and self._assigned.loop.driver.by_framework
 
     def _loaded_batches(self) -> Any:
         """Return what yields the next batch: the loader's iterator, or a loading that another thread has begun."""
@@ -477,6 +496,16 @@ class Batches(PassIterator):
         """Load and take the batch for which the pass `goes_on`; return `NO_BATCH` if a stream has ended."""
         assigned, loop = self._assigned, self._assigned.loop
         loop.check.reader = threading.get_ident()
+        if isinstance(drawing, WholeDrawing):
+            if self._batches is _NOT_STARTED:
+                self._batches = assigned.batches(drawing)
+            return next(self._loaded_batches(), NO_BATCH)
+        if ITERATIONS.watcher is not None:
+            return ITERATIONS.watcher.load(self.loader, functools.partial(self._load_assigned, drawing))
+        return self._load_assigned(drawing)
+
+    def _load_assigned(self, drawing: Drawing) -> Any:
+        assigned, loop = self._assigned, self._assigned.loop
         try:
             batch = next(self._loaded_batches(), NO_BATCH)
             if batch is NO_BATCH and assigned.has_indices:
@@ -502,7 +531,7 @@ class Batches(PassIterator):
         return StopIteration()
 
     def __del__(self) -> None:
-        if self._drawing is not None:
+        if self._drawing is not None and not self._is_read_ahead:
             self._assigned.loop.passes.leave(self._drawing.this)
 
 

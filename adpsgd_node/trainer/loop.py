@@ -44,6 +44,7 @@ from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.data.shard import Shard
 from adpsgd_node.trainer.data.stray_batches import StrayBatches
 from adpsgd_node.trainer.data.stream_position import SharedStreamPosition
+from adpsgd_node.trainer.data.whole_drawing import WholeDrawing
 from adpsgd_node.trainer.division import Division
 from adpsgd_node.trainer.dry.cost import DryCost
 from adpsgd_node.trainer.dry.held_weights import HeldWeights
@@ -65,6 +66,7 @@ from adpsgd_node.trainer.script_place import ScriptPlace
 from adpsgd_node.trainer.step_check import StepCheck
 from adpsgd_node.trainer.training import Restored, Training
 from adpsgd_node.trainer.validations import Validations
+from adpsgd_node.trainer.way import Way
 
 BEGINNING = 0.01
 """The first part of a run, as a fraction, in which a schedule still has about its initial rate."""
@@ -183,6 +185,7 @@ class Loop:
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
+        self.way = Way(training, self.steps, host.header, self.run, self.on_all_ranks)
         self.place = ScriptPlace(self.steps, host.header, host.view, host.progress)
         self.place.watch_saves(host.script_folder, training.fingerprint, restored.saved_epochs)
         self.driver = first_driver(self)
@@ -395,8 +398,15 @@ class Loop:
             self._begin_first_pass(order, shown_epoch)
         this = self.passes.begin(order, form, self.run(), jumps=self._jumps)
         self._drawings = [one for one in self._drawings if one.this is self.passes.current or not one.this.closed]
-        self._drawings.append(Drawing(self.passes, this, order, self.host.source))
+        if self.way.is_backward_only:
+            self._drawings.append(WholeDrawing(self.passes, this, order, self.host.source, lambda: self.steps.made > 0))
+        else:
+            self._drawings.append(Drawing(self.passes, this, order, self.host.source))
         return self._drawings[-1]
+
+    @property
+    def latest_drawing(self) -> Drawing | None:
+        return self._drawings[-1] if self._drawings else None
 
     def may_finish(self) -> bool:
         """Return whether the run has ended, and the script has validated all that the other scripts have kept."""
@@ -581,7 +591,7 @@ class Loop:
 
     def skip_step(self, *, catching_up: bool) -> None:
         """Make the next step a no-op step. catching_up: whether the script is behind the run, as in a skipped epoch."""
-        if not self._skips_step:
+        if not self._skips_step and (not ITERATIONS.is_on or ITERATIONS.calls.undoes_buffers):
             self._buffers.keep()
         self._skips_step, self._catches_up = True, catching_up
 

@@ -28,7 +28,8 @@ class Pacer:
         """Whether a real iteration is to be remembered. A node that trains alone has no dry steps."""
         patches.install()
         training = loop.training
-        ITERATIONS.start(training.model, training.optimizers, repeats_calls=not training.compute_calls)
+        loop.way.begin()
+        ITERATIONS.start(training.model, training.optimizers, repeats_calls=not loop.way.is_backward_only)
         loop.make_all_iterations()
         self.uses = loop.uses = ModelUses(loop) if loop.agreement.is_on else None
 
@@ -74,4 +75,7 @@ class Pacer:
         turn = _TURNS[number]
         loop.has_fallen_behind = turn is not Turn.REAL and (loop.has_fallen_behind or bool(is_far))
         self.remembers = turn is not Turn.REAL or loop.nodes() > 1
+        way = loop.way
+        if way.may_change and (loop.steps.tried >= way.step_to_check or loop.host.header.cause):
+            way.before_step(may_be_repeated=lambda: self.remembers, has_ranks=loop.rank.count > 1)
         return Turn.IDLE if turn is Turn.DRY and not can_repeat else turn

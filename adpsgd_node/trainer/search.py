@@ -8,17 +8,24 @@ from __future__ import annotations
 
 import dis
 import gc
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from types import CodeType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, TypeVar
 
-from adpsgd_node.source.frames import frames, is_of_script
+import torch
+from torch.utils.data import DataLoader
+
+from adpsgd_node.source.frames import frames, is_of_script, local_variables
+from adpsgd_node.system.source_files import is_installed
 
 MAX_CALLERS = 8
 """Most objects that `callers` returns."""
 FEW_CLASSES = 64
 """Up to so many classes, the collector finds their objects sooner than a loop over the heap does."""
+MAX_ITEMS = 1000
+"""A container with more items is taken for data, and is not searched."""
 
 T = TypeVar("T")
 
@@ -43,6 +50,44 @@ def instances_where(accepts: Callable[[type], bool]) -> list[Any]:
 def own_instances(kind: type[T]) -> list[T]:
     """Return the objects of exactly this class, which must be written in Python: each refers to its class."""
     return [one for one in gc.get_referrers(kind) if type(one) is kind]
+
+
+def script_variables() -> list[Any]:
+    """Return the values of the variables that the script's running functions see."""
+    variables: list[Any] = []
+    for frame in filter(is_of_script, frames()):
+        variables += local_variables(frame).values()
+        variables += () if _is_of_library(frame.f_code.co_filename) else frame.f_globals.values()
+    return variables
+
+
+def objects_near(roots: Iterable[Any], most: int, *, not_inside: tuple[type, ...] = ()) -> Iterator[Any]:
+    """Yield at most so many of the objects that these lead to, the nearest first. No code of the script runs."""
+    queue, seen = deque(roots), set[int]()
+    while queue and len(seen) < most:
+        if id(thing := queue.popleft()) not in seen:
+            seen.add(id(thing))
+            yield thing
+            queue += () if issubclass(type(thing), not_inside) else _parts_of(thing)
+
+
+def _parts_of(thing: Any) -> Iterable[Any]:
+    kind = type(thing)
+    if issubclass(kind, ModuleType):
+        file = vars(thing).get("__file__")
+        return vars(thing).values() if file and not _is_of_library(file) else ()
+    if kind is FunctionType:
+        own = () if _is_of_library(thing.__code__.co_filename) else thing.__globals__.values()
+        return (*own, *(thing.__closure__ or ()), *(thing.__defaults__ or ()))
+    if issubclass(kind, type):
+        return [one for one in vars(thing).values() if type(one) is not FunctionType or thing.__module__ == "__main__"]
+    if issubclass(kind, torch.Tensor | DataLoader | FrameType) or str(kind.__module__).startswith("adpsgd_node."):
+        return ()
+    return gc.get_referents(thing) if kind not in (list, tuple, dict, set) or len(thing) <= MAX_ITEMS else ()
+
+
+def _is_of_library(file: str) -> bool:
+    return is_installed(file) or file.startswith("<frozen")
 
 
 def script_level() -> int:

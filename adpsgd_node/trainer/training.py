@@ -63,8 +63,8 @@ class Training:
     """Index of the only optimizer whose steps count; None if the steps of all optimizers count."""
     scale_lr: bool = False
     """Whether each step multiplies the learning rate by a factor for the number of nodes."""
-    compute_calls: bool = False
-    """See `Attached.compute_calls`."""
+    repeat_calls: bool = False
+    """See `Attached.repeat_calls`."""
     adascale: bool | None = None
     """Whether the script asks for AdaScale's gain, a measured factor on the rate; None if the node's options decide."""
     batch_size_given: bool = False

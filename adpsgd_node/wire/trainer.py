@@ -236,8 +236,8 @@ class Attached:
     """Value of `--epochs`, rounded down; 0: not given. The run has its target only once an epoch's size is known."""
     agrees_on_epochs: bool = False
     """Whether the script is to agree with others on each validated model, and to vote when it would stop early."""
-    compute_calls: bool = False
-    """Whether dry iterations compute every call, instead of repeating the results of the last real iteration."""
+    repeat_calls: bool = False
+    """Whether dry iterations repeat the last real one, whatever state the script keeps."""
     training: Annotated[int, _UINT32] = 1
     """The number of this training among the script's."""
     model_folder: str = ""

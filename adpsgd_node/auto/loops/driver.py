@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from adpsgd_node.auto.loops.leaving import EpochLeaving
 from adpsgd_node.auto.loops.length import Counter, LoopLength
 from adpsgd_node.auto.loops.rounds import RoundLeaving
+from adpsgd_node.auto.loops.safety_net import SafetyNet
 from adpsgd_node.auto.loops.script_state import SCRIPT, TRAINING_LOOPS
 from adpsgd_node.auto.loops.stack import Reading, Stack, place_of_reading
 from adpsgd_node.auto.loops.stop_vote import StopVote
@@ -94,6 +95,7 @@ class PlainDriver(EpochDriver):
         self._vote = StopVote(loop, lambda: self._whole_training)
         self._leaving: EpochLeaving | None = None
         self._rounds: RoundLeaving | None = None
+        self._net: SafetyNet | None = None
         self._hook = register_optimizer_step_post_hook(self._after_hooks)
         self._after_step_hooks = not_compiled(self._step_ended)
         loop.passes.leave_ends_to(self._end_of_pass)
@@ -107,6 +109,8 @@ class PlainDriver(EpochDriver):
         self._training_readings = [reading] if reading else []
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
+        elif loop.way.is_backward_only:
+            loop.check.restart.plan(range(0), "it may keep state from batch to batch")
         elif loop.host.script_folder:
             self._leaving = EpochLeaving(loop, self.planner, self._left_epoch, self._has_had_all_batches)
             self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
@@ -280,6 +284,7 @@ class PlainDriver(EpochDriver):
 
     def _begin_loops(self, stack: Stack) -> LoopLength:
         loops = LoopLength(stack, self._reading)
+        self._net = SafetyNet(self.loop.way, stack) if stack.loops else None
         TRAINING_LOOPS.update([loops.outermost] if loops.outermost else [])
         self._whole_training, self._pass_read = loops.whole_training, (0, 0.0)
         # Until a counter shows where the script has resumed, its own checkpoint is taken to be where it was saved.
@@ -428,7 +433,17 @@ class PlainDriver(EpochDriver):
             is_at_own_end = 0 < self.inferred_target <= self._position.samples
             if not is_at_own_end and loop.memory.forbids_exit(file, line, is_level=self.is_where_scripts_left()):
                 return True
-        return self.in_trainer() and self._vote.holds(file, line, SCRIPT.exit_cause)
+        if not self.in_trainer():
+            return False
+        holds = self._vote.holds(file, line, SCRIPT.exit_cause)
+        if self._net is not None and not (holds or 0 < loop.run().target <= self._position.samples):
+            self._net.leaves(file, line)
+        return holds
+
+    def raises(self, key: str, error: BaseException | None) -> None:
+        """Answer `hooks.caught`."""
+        if self._net is not None and self.in_trainer():
+            self._net.raises(key, error)
 
     def is_where_scripts_left(self) -> bool:
         loop = self.loop

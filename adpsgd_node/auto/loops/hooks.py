@@ -66,8 +66,13 @@ def repeats(key: str) -> None:
 
 
 def caught(key: str) -> tuple[type[BaseException], ...]:
-    """Return the exceptions after which a loop calls `handle`, and goes on with its next round."""
-    return () if is_compiling() or (leaving := _leaving_of(key)) is None else leaving.caught()
+    """Note that an exception leaves a round. Return those after which the loop calls `handle`, and goes on."""
+    if is_compiling():
+        return ()
+    kinds = () if (leaving := _leaving_of(key)) is None else leaving.caught()
+    if SCRIPT.driver is not None and not isinstance(sys.exception(), kinds):
+        SCRIPT.driver.raises(key, sys.exception())
+    return kinds
 
 
 def handle(key: str) -> None:

@@ -33,6 +33,8 @@ class Driver(Protocol):
 
     def left(self, key: str) -> None: ...
 
+    def raises(self, key: str, error: BaseException | None) -> None: ...
+
 
 @dataclass(slots=True)
 class ScriptState:

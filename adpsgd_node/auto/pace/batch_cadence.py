@@ -18,11 +18,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from adpsgd_node.auto.pace.drawn_generators import DrawnGenerators
 from adpsgd_node.auto.pace.planner import DRY_STEP, Plan, Planner
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD, Pass
 from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 
@@ -93,7 +93,7 @@ class BatchCadence:
         """Gets the batches before the first backward pass of a pass, for `joined` after a restart."""
         self._loop, self._planner = loop, planner
         self._position, self._accumulation = planner.position, planner.accumulation
-        self._generators = DrawnGenerators()
+        self._generators = DrawnGenerators(are_needed=not loop.way.is_backward_only)
         self._unproven: ScriptPass | None = None
         self._collecting: ScriptPass | None = None
         """The unproven pass, if that needs a step to be proven, and has yielded the script's latest batch."""

@@ -61,6 +61,16 @@ class PacedBatches(Batches):
         """Go on with the pass that `begin` returns, as the script's next training has begun within this pass."""
         self._begin_rest = begin
 
+    def adopt_early(self, batches: Iterator[Any], handed: int, *, holds_none: bool) -> None:
+        """Continue the pass in which the script has joined. batches: its iterator so far. See `Batches.adopt`."""
+        del batches
+        self.adopt(handed, holds_none=holds_none)
+
+    def go_along_early(self, other: Batches, batches: Iterator[Any], handed: int) -> None:
+        """Likewise for a pass that the script reads along with `other`."""
+        del batches
+        self.go_along(other, handed)
+
     def script_pass(self, handed: int = 0) -> ScriptPass:
         """Return the pass as the script sees it. handed: the batches that the script has taken before it joined."""
         if self._pass is None:
@@ -110,7 +120,7 @@ class PacedBatches(Batches):
             self._correct_length(this)
         if this.has_ended or self._is_complete(this):
             self._end(drawing, this)
-        if this is not cadence.current and cadence.reads_on and self._copies.has_batch:
+        if this is not cadence.current and cadence.reads_on and (self._copies.has_batch or not ITERATIONS.repeats):
             cadence.go_on_with(this)
         if cadence.batches_to_leave:
             return self._left_batch(drawing, this)
@@ -121,7 +131,7 @@ class PacedBatches(Batches):
             return batch
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
-            can_copy=self._copies.has_batch and not self._keeps_short_batch and trains(),
+            can_copy=self._can_copy and trains(),
             prefers_last_copy=not self._planner.trains_alone and self._lacks_short_batch and self._epoch_is_not_last(),
             most_copies=self._most_copies(),
         )
@@ -136,6 +146,10 @@ class PacedBatches(Batches):
             raise
         cadence.after_batch(is_copy=is_copy)
         return batch
+
+    @property
+    def _can_copy(self) -> bool:
+        return self._copies.has_batch and not self._keeps_short_batch
 
     def _left_batch(self, drawing: Drawing, this: ScriptPass) -> Any:
         """Return a batch for a round that a restarted script leaves. Only its loop's header gets that batch."""
@@ -309,6 +323,9 @@ class SideBatches(PassIterator):
         """The training loader's batches at the last read."""
 
     def _take(self) -> Any:
+        if not ITERATIONS.repeats:
+            with ITERATIONS.passing():
+                return super()._take()
         cadence = self._cadence
         is_in_step, self._read_at = cadence.handed == self._read_at + 1, cadence.handed
         if is_in_step and cadence.gave_copy and self._copies.has_batch and torch.is_grad_enabled():

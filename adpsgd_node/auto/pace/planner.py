@@ -13,6 +13,7 @@ from adpsgd_node.core.loop.pace import MicroBatchDraw, Turn, choose_part
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.pacer import Pacer
+from adpsgd_node.trainer.shared_steps import SharedSteps
 
 
 class Plan(NamedTuple):
@@ -23,6 +24,8 @@ class Plan(NamedTuple):
     """The script's position before the step."""
     weights: Sequence[float] = ()
     """The weight of each micro-batch of a divided step; empty for a whole one."""
+    is_of_lanes: bool = False
+    """Whether `SharedSteps` has chosen the real iterations."""
 
     def weight(self, place: int) -> float:
         """Return the weight of the step's iteration with this index."""
@@ -32,6 +35,13 @@ class Plan(NamedTuple):
 
 
 DRY_STEP = Plan(Turn.DRY)
+
+
+def _plan_of_lanes(real: list[bool], position: float, *, can_repeat: bool) -> Plan:
+    if not (count := sum(real)):
+        return Plan(Turn.DRY if can_repeat else Turn.IDLE, position, is_of_lanes=True)
+    weights = [is_real * len(real) / count for is_real in real] if count < len(real) else []
+    return Plan(Turn.REAL, position, weights, is_of_lanes=True)
 
 
 class Planner:
@@ -44,6 +54,9 @@ class Planner:
         """Whether the latest plan is a whole, real step of a run's only node. No dry step is then to be expected."""
         self.step_weight = 1.0
         """A further factor for the iterations of the present step, if that step lacks some of its batches."""
+        self.has_same_batches = loop.way.is_backward_only
+        """Whether all nodes have the same batch in the same iteration, so that they share out the steps by lanes."""
+        self._shared = SharedSteps(loop)
         self._loop = loop
         self._pacer = pacer
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
@@ -62,7 +75,12 @@ class Planner:
         self.trains_alone = (
             loop.rank.count == 1 and not self._pacer.remembers
         )  # ranks hear of others at different times
-        if turn is not Turn.REAL or not whole or not may_divide:
+        if self.has_same_batches:
+            real = self._shared.choose(self.position.steps, may_divide=may_divide and can_repeat)
+            if real is not None:
+                self.trains_alone = False
+                return _plan_of_lanes(real, position, can_repeat=can_repeat)
+        if turn is not Turn.REAL or not whole or self.has_same_batches or not may_divide:
             return Plan(turn, position)
         part = loop.on_all_ranks(lambda: self._part(position))
         if part >= whole:
@@ -93,6 +111,9 @@ class Planner:
         if whole:
             loop.division.next_step(part)
         if self.trains_alone:  # it has no extra samples
+            return
+        if plan.is_of_lanes:
+            self._shared.limit_extra_samples()
             return
         # Extra samples must not leave the run behind the script, which cannot make further steps. A script that
         # divides its steps takes larger parts instead.

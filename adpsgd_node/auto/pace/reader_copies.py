@@ -49,7 +49,7 @@ class ReaderCopies:
         """Return what the script gets for a batch. reader: the reader's `id`. place: where the source reads it."""
         if not ITERATIONS.is_on or threading.get_ident() != self._thread or not self._begins_iteration(reader):
             return batch
-        if self._loop.nodes() == 1 and not ITERATIONS.is_dry:
+        if not ITERATIONS.repeats or (self._loop.nodes() == 1 and not ITERATIONS.is_dry):
             return batch
         read = self._known[reader, place] = self._known.get((reader, place)) or _Read()
         is_usual, read.step = self._step - read.step <= 1, self._step

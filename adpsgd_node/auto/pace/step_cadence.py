@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from adpsgd_node.auto.pace.batch_order import BatchOrder
-from adpsgd_node.auto.pace.drawn_generators import DrawnGenerators
 from adpsgd_node.auto.pace.planner import Plan, Planner
-from adpsgd_node.auto.pace.shared_steps import SharedSteps
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.random_numbers.seeds import seed_of
@@ -27,11 +26,12 @@ class StepCadence:
         self._loop, self._planner = loop, planner
         self._accumulation = planner.accumulation
         self._plan = Plan(Turn.REAL)
-        has_reader = bool(auto_options().batches)  # which must have the same order on all nodes
-        self._generators = DrawnGenerators(seed_of(loop.host.seed, loop.progress().samples), are_needed=not has_reader)
-        self._order = BatchOrder(is_given=has_reader)
-        self._shared: SharedSteps | None = SharedSteps(loop)
-        """None once the script is known to draw its batches at random."""
+        # The script's generators must then give all nodes the same order.
+        has_order = bool(auto_options().batches) or loop.way.is_backward_only
+        self._generators = DrawnGenerators(seed_of(loop.host.seed, loop.progress().samples), are_needed=not has_order)
+        self._order = BatchOrder(is_given=has_order)
+        self._knows_order = False
+        """Whether all ranks have heard what `_order` has found for good."""
 
     def before_first_call(self) -> None:
         pass
@@ -58,28 +58,17 @@ class StepCadence:
         if not self._generators.are_known:
             ITERATIONS.pause()
             self._generators.step_ended()
-        planner, shared = self._planner, self._shared_steps()
-        usual = planner.plan(may_divide=shared is None)
-        of_lanes = None if shared is None else shared.plan(planner.position.steps, usual)
-        self._plan = of_lanes or usual
-        planner.begin_step(self._plan)
-        if shared is not None and of_lanes is not None:
-            shared.limit_extra_samples()
+        if not self._knows_order:
+            order = self._order
+            # Only the ranks' own inputs show the order, so rank 0 decides.
+            is_known, is_fixed = divmod(self._loop.on_all_ranks(lambda: 2 * order.is_known + order.is_fixed), 2)
+            self._knows_order, self._planner.has_same_batches = bool(is_known), bool(is_fixed)
+        self._plan = self._planner.plan()
+        self._planner.begin_step(self._plan)
         self._begin_iteration(0)
 
     def node_finished(self) -> None:
         pass
-
-    def _shared_steps(self) -> SharedSteps | None:
-        """Return what plans the next step if the script seems to read its batches in a fixed order; else None."""
-        if self._shared is None:
-            return None
-        order = self._order
-        # Only the ranks' own inputs show the order, so rank 0 decides.
-        is_known, is_fixed = divmod(self._loop.on_all_ranks(lambda: 2 * order.is_known + order.is_fixed), 2)
-        if is_known and not is_fixed:
-            self._shared = None
-        return self._shared if is_fixed else None
 
     def _begin_iteration(self, place: int) -> None:
         self._planner.begin_iteration(self._plan, self._plan.weight(place))

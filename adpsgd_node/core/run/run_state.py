@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from adpsgd_node.core.assignment.order_seed import NO_SEED, OPEN_SEED
 from adpsgd_node.core.gain.signal import Mode
+from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.core.reference import StepSize
 from adpsgd_node.core.run.best import Best, Choice, best_of
 from adpsgd_node.core.run.epoch_spans import EpochSpan, longest_of
@@ -200,6 +201,8 @@ class RunState:
     """Rows of the model's input in a step of that node, if its script chooses its batches itself; otherwise 0."""
     had: tuple[EpochSpan, ...] = ()
     """Epochs that the scripts of some nodes have had, as returned by `longest_of`."""
+    backward_only: Cause = Cause.NONE
+    """Why the nodes share only the backward passes of the script, if they do."""
 
     @property
     def finished(self) -> bool:
@@ -258,6 +261,7 @@ class RunState:
             reference_steps=reference.steps,
             reference_rows=reference.rows,
             had=longest_of(self.had, other.had),
+            backward_only=max(self.backward_only, other.backward_only),
         )
 
     def has_more_to_train(self, wanted: int | None) -> bool:

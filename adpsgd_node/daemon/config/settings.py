@@ -429,8 +429,10 @@ class TrainerConfig:
     """With `--auto`: train a script that draws its batches itself, although it also has an environment of Gymnasium or
     a subclass of DataLoader whose passes the node cannot see. Such a script is otherwise refused."""
     compute_calls: bool = False
-    """Compute every call of the model, also in dry iterations, for a model whose `forward` has effects that the node
-    cannot see. Dry iterations then save only the loading, the backward pass and the optimizer's step."""
+    """Share only the backward passes: each node loads every batch, and computes every forward pass. This is for a
+    script with state that the node cannot see. The run keeps this way."""
+    repeat_calls: bool = False
+    """Let dry iterations repeat the last real one, even if the script seems to keep state from batch to batch."""
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""

@@ -15,6 +15,7 @@ SHARED = frozenset(
         "batches",
         "without_loader",
         "compute_calls",
+        "repeat_calls",
         "thaw",
         "allow_different",
         "adascale",

@@ -183,7 +183,7 @@ class TrainerHost:
             target_steps=node.config.target.steps or 0,
             target_epochs=int(min(node.config.target.epochs or 0, MAX_TOTAL)),
             agrees_on_epochs=self._agrees_on_epochs(attach),
-            compute_calls=node.config.trainer.compute_calls,
+            repeat_calls=node.config.trainer.repeat_calls,
             training=node.number,
             model_folder=str(node.model_path.parent.absolute()),
         )

@@ -154,7 +154,7 @@ class ScriptRunner:
             return
         self._node.run_store.awaits_reset = False
         try:
-            self.exit = await supervisor.run(self._trained_samples)
+            self.exit = await supervisor.run(self._trained_samples, self._wants_restart)
         except AdpsgdError as error:
             self._node.fail(error)
         await self._put_files_back()
@@ -167,6 +167,9 @@ class ScriptRunner:
         """Return a count of samples that grows while the script advances any of its trainings."""
         self._samples |= {one.number: one.node.run_store.samples for one in self._trainings.all_open}
         return sum(self._samples.values())
+
+    def _wants_restart(self) -> bool:
+        return any(one.node.takes_restart_request() for one in self._trainings.all_open)
 
     async def _follows_new_run(self) -> bool:
         """Wait for the first machine's `--fresh` if this one has a token and another command; return whether it came.

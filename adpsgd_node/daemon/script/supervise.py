@@ -219,7 +219,9 @@ class Supervisor:
         """Record that the running script has made a training step."""
         self._stepped = True
 
-    async def run(self, progress: Callable[[], int]) -> Exited | None:
+    async def run(
+        self, progress: Callable[[], int], wants_restart: Callable[[], bool] = lambda: False
+    ) -> Exited | None:
         """Start and restart the script until it succeeds, restarts run out, or `stop` is called.
 
         Returns how the last attempt ended; None when stopped before the first start. A script that would fail again
@@ -227,6 +229,7 @@ class Supervisor:
         script.
 
         progress: returns the samples that the run has trained.
+        wants_restart: returns whether the script has ended only to start again, which is no failure.
         """
         restarts, has_replayed = 0, False
         furthest = 0  # the run's progress at the earlier failures
@@ -238,6 +241,8 @@ class Supervisor:
             finally:
                 if terminal is not None:
                     terminal.close()
+            if wants_restart():
+                continue
             if exited.succeeded or self._stopping.is_set():
                 break
             if not has_replayed and ended_with(ReplayError, exited.code, exited.error):  # no failure of the script

@@ -120,6 +120,8 @@ class Calls:
         """The nodes of the scalars that a model has returned, until a backward pass shows whether one is a loss."""
         self.remembers = False
         """Whether there is anything to forget."""
+        self.undoes_buffers = True
+        """Whether a call that a dry iteration computes must leave the buffers as they are."""
         self.budget = Budget()
         self.intercept: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
         """Returns a block in which no call is intercepted."""
@@ -173,14 +175,17 @@ class Calls:
         count = self._counts[site] = self._counts.get(site, 0) + 1
         return self._record((site, count), call, has_backward=True)
 
+    def is_usual(self, site: Site) -> bool:
+        return site in self._usual
+
     def dry(self, site: Site, call: Call, *, repeats: bool) -> Any:
-        """Repeat a call of a dry iteration, or else compute it. repeats: False with `--compute-calls`."""
+        """Repeat a call of a dry iteration, or else compute it. repeats: False if only backward passes are shared."""
         self._of_step.add(site)
         if site not in self._usual:
             # Without gradients, the script may be validating, or computing BatchNorm's statistics on purpose.
             self.has_unusual_call |= torch.is_grad_enabled()
             self.has_activations |= self.has_unusual_call
-            with keeping_buffers(call.module if self._is_of_run(call) else None):
+            with keeping_buffers(call.module if self.undoes_buffers and self.is_of_run(call) else None):
                 return call.with_values().run()
         key = site, self._counts.get(site, 0) + 1
         self._counts[site] = key[1]
@@ -239,7 +244,7 @@ class Calls:
             match = _Match.TINY_OUTPUTS
         return _Match(collectives.least_of_ranks(match, self._device))
 
-    def _is_of_run(self, call: Call) -> bool:
+    def is_of_run(self, call: Call) -> bool:
         """Return whether a call with gradients belongs to the run's training, and not to that of another model."""
         if call.module is None or not torch.is_grad_enabled():
             return False
@@ -250,7 +255,7 @@ class Calls:
         call = call.with_values()
         began_s = time.perf_counter()
         self.has_activations = True
-        with keeping_buffers(call.module):
+        with keeping_buffers(call.module if self.undoes_buffers else None):
             output = call.run() if key is None else self._record(key, call, has_backward=False)
         self.computed_s[call.name] += time.perf_counter() - began_s
         return output

@@ -1,12 +1,12 @@
 """Find out whether a module's call has effects that a script would miss if the call only returned its old output.
 
-Such a call is computed in dry iterations, too. Effects that show in none of these ways need `--compute-calls`.
+Such a call is computed in dry iterations, too. `trainer/independence` finds the effects that later training reads.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any
 
 from torch import Tensor, nn
@@ -49,9 +49,7 @@ class Effects:
         # `torch.func.functional_call` puts other tensors in place of the parameters. They are inputs of the call.
         self._has_seen_effect |= not all(isinstance(parameter, nn.Parameter) for parameter in parameters)
         parts = list(module.modules())
-        everywhere = nn.modules.module._global_forward_hooks, nn.modules.module._global_forward_pre_hooks
-        own = (table for part in parts for table in (part._forward_hooks, part._forward_pre_hooks))
-        self._hook_tables = [*everywhere, *own]
+        self._hook_tables = _hook_tables(parts)
         fields = ((part, name, value) for part in parts for name, value in vars(part).items())
         attributes = [field for field in fields if field[1] not in _OF_EACH_MODULE]
         if not self.has_parameters:  # such as a metric, whose state changes with each call
@@ -64,10 +62,22 @@ class Effects:
 
     def allow_repeating(self) -> bool:
         """Return whether a call may be left out. A hook of the script may collect features in each call."""
-        if self._has_seen_effect:
-            return False
-        hooks = itertools.chain.from_iterable(table.values() for table in filter(None, self._hook_tables))
-        return all(_origin(hook).startswith(_WITHOUT_EFFECTS) for hook in hooks)
+        return not (self._has_seen_effect or _has_hook_of_script(self._hook_tables))
+
+
+def has_hooks_of_script(module: nn.Module) -> bool:
+    """Return whether a call of a module runs a forward hook that may have effects."""
+    return _has_hook_of_script(_hook_tables(module.modules()))
+
+
+def _hook_tables(parts: Iterable[nn.Module]) -> list[dict[int, Any]]:
+    everywhere = nn.modules.module._global_forward_hooks, nn.modules.module._global_forward_pre_hooks
+    return [*everywhere, *(table for part in parts for table in (part._forward_hooks, part._forward_pre_hooks))]
+
+
+def _has_hook_of_script(tables: list[dict[int, Any]]) -> bool:
+    hooks = itertools.chain.from_iterable(table.values() for table in filter(None, tables))
+    return not all(_origin(hook).startswith(_WITHOUT_EFFECTS) for hook in hooks)
 
 
 def _is_empty(value: object) -> bool:

@@ -55,6 +55,7 @@ class Generators:
             _Generator(random.getstate, random.setstate, operator.eq),
             _Generator(np.random.get_state, np.random.set_state, _are_equal_in_numpy),
         ]
+        self._own: list[Any] = []
         self._used: list[_Generator] = []
         self._recorded: list[_Generator] = []
         self._rewound: list[_Generator] = []
@@ -66,9 +67,16 @@ class Generators:
 
     def add(self, own: OwnGenerator) -> None:
         """Include a generator of the script, from which each iteration draws."""
+        if any(own.generator is one for one in self._own):
+            return
+        self._own.append(own.generator)
         of_torch = own.generator if isinstance(own.generator, torch.Generator) else None
         generator = _Generator(own.read, own.write, own.are_equal, of_torch)
         self._all, self._used, self.can_rewind = [*self._all, generator], [*self._used, generator], False
+
+    def probe_again(self) -> None:
+        """Read all generators in the next iterations, as one may have begun to be used."""
+        self._recordings = 0
 
     def record(self) -> None:
         """Begin an iteration whose draws the next dry ones repeat."""

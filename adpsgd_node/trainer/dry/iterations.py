@@ -59,6 +59,18 @@ class Listener(Protocol):
         """Note that a `GradScaler` has skipped a step, as its gradients were not finite."""
 
 
+class Watcher(Protocol):
+    """Checks some iterations for state that they leave behind; see `trainer/independence`."""
+
+    def iteration_begins(self, *, is_dry: bool) -> None: ...
+
+    def call(self, site: Site, call: Call, make: Callable[[], Any]) -> Any:
+        """Return what `make` returns, which computes or repeats an outermost call of a module with gradients."""
+
+    def load(self, loader: Any, load: Callable[[], Any]) -> Any:
+        """Return what `load` returns, which is the next batch of the training loader."""
+
+
 class UseListener(Protocol):
     def __call__(self, site: Site, module: nn.Module, *, copies: bool) -> None:
         """Note that the script is about to validate a module between two iterations, or to take its weights."""
@@ -76,6 +88,13 @@ class Iterations:
         self.backward_weight = 1.0
         """The weight of the latest backward pass, after which the next iteration may have begun."""
         self.listener: Listener | None = None
+        self.watcher: Watcher | None = None
+        self.repeats = True
+        """False if dry iterations have their true batches and random numbers, and compute each call."""
+        self.has_rewound = False
+        """Whether the latest dry iteration has begun with the random numbers of the last real one."""
+        self.has_validated = False
+        """Whether an evaluation that the steps do not usually make has followed the last backward pass."""
         self.awaits_call = False
         """Whether no call with gradients has followed the last backward pass or step."""
         self.evaluations = 0
@@ -107,7 +126,6 @@ class Iterations:
         self._known: set[int] | None = None
         """The `id` of each parameter of the model and its optimizers; None if FSDP replaces these in each call."""
         self._thread = 0
-        self._repeats_calls = True
         self._remembers = self._has_computed = False
         """Whether the present real iteration is remembered, and whether it has freed what the last one has left."""
         self._has_real_backward = self._has_dry_backward = self._has_stepped = False
@@ -131,9 +149,9 @@ class Iterations:
         os.register_at_fork(after_in_child=self._forked)
 
     def start(self, model: nn.Module, optimizers: Sequence[Optimizer], *, repeats_calls: bool = True) -> None:
-        """Begin to follow the training of a model in this thread. repeats_calls: False computes each call."""
+        """Begin to follow the training of a model in this thread. repeats_calls: see `repeats`."""
         self.stop()
-        self._model, self._optimizers, self._repeats_calls = model, optimizers, repeats_calls
+        self._model, self._optimizers, self.repeats = model, optimizers, repeats_calls
         self._thread, self._steps_at_other_step = threading.get_ident(), -1
         devices = list(dict.fromkeys(parameter.device for parameter in model.parameters() if not parameter.is_meta))
         self._is_on_cuda, self._steps_without_backward = any(device.type == "cuda" for device in devices), 0
@@ -156,6 +174,7 @@ class Iterations:
         self._leaf_gradients.free()
         self.backward_weight = 1.0
         self.watch_first_calls = self.watch_calls = self.on_begin = self.on_use = self.on_new_module = None
+        self.watcher = None
         self._called = set()
         self.is_on, self.is_passing, self.listener, self._optimizers = False, True, None, ()
         self._has_real_backward = self._has_dry_backward = self._has_stepped = self._has_stray_backward = False
@@ -173,6 +192,10 @@ class Iterations:
         """Let dry iterations repeat the draws of one of the script's generators. Call this between two iterations."""
         self._generators.add(generator)
 
+    def find_drawn_generators(self) -> None:
+        """Look again which of the global generators the iterations draw from."""
+        self._generators.probe_again()
+
     # Iterations
 
     def begin(self, weight: float, *, remembers: bool = True) -> None:
@@ -188,7 +211,12 @@ class Iterations:
             self._has_stepped, self._has_stray_backward = True, False
         if self.on_begin is not None:
             self.on_begin(self.is_dry)
-        if self.is_dry and self._generators.can_rewind:
+        if self.watcher is not None:
+            self.watcher.iteration_begins(is_dry=self.is_dry)
+        if not self.repeats:
+            return
+        self.has_rewound = self.is_dry and self._generators.can_rewind
+        if self.has_rewound:
             self._generators.rewind()
         elif self.is_dry or remembers:
             self._generators.record()
@@ -247,7 +275,9 @@ class Iterations:
         has_gradients = torch.is_grad_enabled()
         site = (*site, has_gradients)
         is_evaluation = call.module is not None and not (has_gradients and call.module.training)
-        self.evaluations += is_evaluation
+        if is_evaluation:
+            self.evaluations += 1
+            self.has_validated |= not self.calls.is_usual(site)
         may_be_use = (self.awaits_call or self.only_looks) and self.tells_calls
         if has_gradients and call.module is not None:
             if self.awaits_call:
@@ -274,15 +304,20 @@ class Iterations:
         try:
             if not (self._is_open or has_gradients):  # a validation
                 return call.function(*call.given, **call.named)
-            if self.is_dry:
-                return calls.dry(site, call, repeats=self._repeats_calls)
-            if (has_gradients or self._remembers) and not self._has_computed:
+            if not self.is_dry and (has_gradients or self._remembers) and not self._has_computed:
                 self._begin_to_compute()
-            return calls.real(site, call, remembers=self._remembers and self._repeats_calls)
+            if self.watcher is not None and has_gradients and call.module is not None and self._is_open:
+                return self.watcher.call(site, call, functools.partial(self._make_call, site, call))
+            return self._make_call(site, call)
         finally:
             self.is_passing = not self.is_on
             if calls.has_large_output and self.is_on and (self.is_dry or self._remembers):
                 self._watch_losses(is_on=True)
+
+    def _make_call(self, site: Site, call: Call) -> Any:
+        if self.is_dry:
+            return self.calls.dry(site, call, repeats=self.repeats)
+        return self.calls.real(site, call, remembers=self._remembers and self.repeats)
 
     def _make_room_for_validation(self, site: Site) -> None:
         """Free the device's memory that the script has freed itself, as its validation may need all of that."""
@@ -377,7 +412,7 @@ class Iterations:
                 self.calls.budget.after_backward()
         finally:
             self.is_passing, self._is_in_backward = was_passing, False
-        self.awaits_call, self.only_looks = True, False
+        self.awaits_call, self.only_looks, self.has_validated = True, False, False
         if self.listener is not None:
             self.listener.after_backward(sites)
 

@@ -283,7 +283,7 @@ def follow(
         attached = link.receive(Attached, None)
         link.watch(attached.daemon_pid)
         training = replace(
-            training, scale_lr=training.scale_lr or attached.scale_lr, compute_calls=attached.compute_calls
+            training, scale_lr=training.scale_lr or attached.scale_lr, repeat_calls=attached.repeat_calls
         )
         memory_fd, model_buffer_fd = link.take_descriptors()
         memory, layout = RankMemory.attach(memory_fd), Layout.build(inventory.specs, attached.chunk_bytes)

@@ -37,6 +37,18 @@ class Adascale(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ADASCALE_OFF: _ClassVar[Adascale]
     ADASCALE_ON: _ClassVar[Adascale]
 
+class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CAUSE_NONE: _ClassVar[Cause]
+    CAUSE_FIXED_ORDER: _ClassVar[Cause]
+    CAUSE_OPTION: _ClassVar[Cause]
+    CAUSE_INPUTS: _ClassVar[Cause]
+    CAUSE_MODEL_STATE: _ClassVar[Cause]
+    CAUSE_LOADER_COUNT: _ClassVar[Cause]
+    CAUSE_ROW_TABLE: _ClassVar[Cause]
+    CAUSE_ERROR: _ClassVar[Cause]
+    CAUSE_EXIT: _ClassVar[Cause]
+
 class RefusalReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     REFUSAL_REASON_UNSPECIFIED: _ClassVar[RefusalReason]
@@ -64,6 +76,15 @@ BUFFERS_AVERAGED: Buffers
 BUFFERS_OWN: Buffers
 ADASCALE_OFF: Adascale
 ADASCALE_ON: Adascale
+CAUSE_NONE: Cause
+CAUSE_FIXED_ORDER: Cause
+CAUSE_OPTION: Cause
+CAUSE_INPUTS: Cause
+CAUSE_MODEL_STATE: Cause
+CAUSE_LOADER_COUNT: Cause
+CAUSE_ROW_TABLE: Cause
+CAUSE_ERROR: Cause
+CAUSE_EXIT: Cause
 REFUSAL_REASON_UNSPECIFIED: RefusalReason
 REFUSAL_REASON_RUN: RefusalReason
 REFUSAL_REASON_PROTOCOL: RefusalReason
@@ -142,7 +163,7 @@ class PingRequest(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., target: _Optional[str] = ..., target_boot: _Optional[int] = ..., target_address: _Optional[str] = ...) -> None: ...
 
 class RunState(_message.Message):
-    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed", "adascale", "real_target", "lost_extra", "plateau", "expects_reference", "reference_batch", "reference_rate", "reference_epoch_steps", "reference_steps", "reference_rows", "divide", "had")
+    __slots__ = ("generation", "begun_ms", "target_revision", "target_samples", "finish", "lost_revision", "lost_samples", "lost_steps", "kept_samples", "kept_steps", "kept_by", "buffers", "dataset_size", "choice", "best", "best_since", "earlier_target", "target_steps", "order_seed", "adascale", "real_target", "lost_extra", "plateau", "expects_reference", "reference_batch", "reference_rate", "reference_epoch_steps", "reference_steps", "reference_rows", "divide", "had", "backward_only")
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     BEGUN_MS_FIELD_NUMBER: _ClassVar[int]
     TARGET_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +195,7 @@ class RunState(_message.Message):
     REFERENCE_ROWS_FIELD_NUMBER: _ClassVar[int]
     DIVIDE_FIELD_NUMBER: _ClassVar[int]
     HAD_FIELD_NUMBER: _ClassVar[int]
+    BACKWARD_ONLY_FIELD_NUMBER: _ClassVar[int]
     generation: int
     begun_ms: int
     target_revision: int
@@ -205,7 +227,8 @@ class RunState(_message.Message):
     reference_rows: int
     divide: Adascale
     had: _containers.RepeatedCompositeFieldContainer[EpochSpan]
-    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ..., adascale: _Optional[_Union[Adascale, str]] = ..., real_target: bool = ..., lost_extra: _Optional[int] = ..., plateau: _Optional[_Union[Plateau, _Mapping]] = ..., expects_reference: bool = ..., reference_batch: _Optional[int] = ..., reference_rate: _Optional[float] = ..., reference_epoch_steps: _Optional[int] = ..., reference_steps: _Optional[int] = ..., reference_rows: _Optional[int] = ..., divide: _Optional[_Union[Adascale, str]] = ..., had: _Optional[_Iterable[_Union[EpochSpan, _Mapping]]] = ...) -> None: ...
+    backward_only: Cause
+    def __init__(self, generation: _Optional[int] = ..., begun_ms: _Optional[int] = ..., target_revision: _Optional[int] = ..., target_samples: _Optional[int] = ..., finish: _Optional[_Union[Finish, _Mapping]] = ..., lost_revision: _Optional[int] = ..., lost_samples: _Optional[int] = ..., lost_steps: _Optional[int] = ..., kept_samples: _Optional[int] = ..., kept_steps: _Optional[int] = ..., kept_by: _Optional[str] = ..., buffers: _Optional[_Union[Buffers, str]] = ..., dataset_size: _Optional[int] = ..., choice: _Optional[_Union[Choice, _Mapping]] = ..., best: _Optional[_Iterable[_Union[Best, _Mapping]]] = ..., best_since: _Optional[int] = ..., earlier_target: _Optional[int] = ..., target_steps: _Optional[int] = ..., order_seed: _Optional[int] = ..., adascale: _Optional[_Union[Adascale, str]] = ..., real_target: bool = ..., lost_extra: _Optional[int] = ..., plateau: _Optional[_Union[Plateau, _Mapping]] = ..., expects_reference: bool = ..., reference_batch: _Optional[int] = ..., reference_rate: _Optional[float] = ..., reference_epoch_steps: _Optional[int] = ..., reference_steps: _Optional[int] = ..., reference_rows: _Optional[int] = ..., divide: _Optional[_Union[Adascale, str]] = ..., had: _Optional[_Iterable[_Union[EpochSpan, _Mapping]]] = ..., backward_only: _Optional[_Union[Cause, str]] = ...) -> None: ...
 
 class EpochSpan(_message.Message):
     __slots__ = ("first", "end", "node")

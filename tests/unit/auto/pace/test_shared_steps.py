@@ -69,7 +69,7 @@ def test_extra_samples_repeat_iterations_of_other_nodes(tmp_path: Path) -> None:
 
 def test_a_node_makes_no_extra_samples_until_it_has_caught_up_with_its_peer(tmp_path: Path) -> None:
     source = f"""
-    from adpsgd_node.auto.pace import shared_steps
+    from adpsgd_node.trainer import shared_steps
     from adpsgd_node.core.assignment.lanes import LaneReport
     shared_steps.REPORT_INTERVAL_S = 0
     for step in range({STEPS}):
@@ -89,7 +89,7 @@ def test_a_late_node_begins_at_the_runs_progress(tmp_path: Path) -> None:
 
 def test_a_node_takes_the_stretch_that_a_slower_one_gives_it(tmp_path: Path) -> None:
     source = f"""
-    from adpsgd_node.auto.pace import shared_steps
+    from adpsgd_node.trainer import shared_steps
     from adpsgd_node.core.assignment.lanes import Gift, LaneReport
     shared_steps.REPORT_INTERVAL_S = 0
     for step in range({STEPS}):

@@ -22,13 +22,14 @@ MAX_GENERATORS = 16
 class DrawnGenerators:
     """Finds these generators of one script."""
 
-    def __init__(self, seed: int | None = None, *, are_needed: bool = True) -> None:
+    def __init__(self, seed: int | None = None, *, are_needed: bool = True, searches_at_once: bool = False) -> None:
         """seed: for a script without a loader, whose generators must differ between nodes and starts of the script.
 
         are_needed: False leaves all generators as they are.
+        searches_at_once: whether a script with a loader is searched although its dry steps compute nothing.
         """
         self.are_known = not are_needed
-        self._seed = seed
+        self._seed, self._searches_at_once = seed, searches_at_once or seed is not None
         self._steps = self._computed_steps = 0
         self._computed_s = 0.0
         self._states: list[tuple[OwnGenerator, Any]] = []
@@ -37,7 +38,7 @@ class DrawnGenerators:
         """Call this after each step until the generators `are_known`."""
         if self._steps:
             used = [generator for generator, state in self._states if not generator.are_equal(state, generator.read())]
-        elif self._seed is not None or self._dry_steps_compute():
+        elif self._searches_at_once or self._dry_steps_compute():
             used = of_this_thread(own_generators())
         else:
             return

@@ -1,4 +1,6 @@
-"""Plan the steps of a script that reads its batches in a fixed order, so that some node trains each of them.
+"""Share out the steps of scripts that all have the same batch in the same iteration, so that one node trains each.
+
+That is so in a run that shares only its backward passes, and for a script that reads its own batches in a fixed order.
 
 A node trains the iterations of its lanes (`core/assignment/step_lanes.py`), wherever the run's progress is. Slower
 nodes give stretches of their lanes to faster ones, so the scripts stay within a few seconds of each other.
@@ -12,12 +14,13 @@ from __future__ import annotations
 import sys
 import time
 
-from adpsgd_node.auto.pace.planner import Plan
 from adpsgd_node.core.assignment.lanes import LEAD_S, Lane, lanes_at
 from adpsgd_node.core.assignment.step_lanes import lanes_of_step
 from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import ALONE
 from adpsgd_node.trainer.data.stream_position import REPORT_INTERVAL_S
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
 
 NOTABLE_LOSS = 0.05
@@ -41,41 +44,55 @@ class SharedSteps:
         self._heard = 0
         self._peer_head = 0
         """The step at which a peer's script was in the latest report."""
+        self._heads: dict[int, int] = {}
+        """The same for each peer that has reported, by its index."""
         self._has_lost_node = False
         self._began_at = self._report_at = time.monotonic()
 
-    def plan(self, step: int, usual: Plan) -> Plan | None:
-        """Plan the step with this number; return None if the plan for a script with random batches holds.
+    def choose(self, step: int, *, may_divide: bool) -> list[bool] | None:
+        """Return whether each part of the step with this number is real; None if `Pacer.turn` decides, as on one node.
 
-        usual: that plan, for a whole step.
+        A step that is not divided has one part, and a divided one has a part for each micro-batch.
         """
-        loop = self._loop
+        loop, view = self._loop, self._loop.host.view
+        if self._copies != view.copies:
+            self._copies, self._trained_before = view.copies, loop.run().progress
+        is_behind = loop.steps.samples_at(step + 1) <= self._trained_before
+        if loop.way.is_backward_only:
+            # The buffers that the node has restored or copied have the effects of the steps before.
+            ITERATIONS.calls.undoes_buffers = is_behind or loop.steps.detached
+            self._check_batch()
         if loop.rank.count > 1:
             # The last micro-batch must be real on each node, as its ranks exchange their gradients in it.
-            code = loop.on_all_ranks(lambda: _code_of(self._choose(step, 1)))
-            real = [code == Turn.REAL] if code != _USUAL else None
-        else:
-            real = self._choose(step, 1 if loop.host.header.keeps_whole else loop.division.whole or 1)
-        if real is None:
-            return None
-        if not (count := sum(real)):
-            return Plan(Turn.DRY, usual.position)
-        weights = [is_real * len(real) / count for is_real in real] if count < len(real) else []
-        return Plan(Turn.REAL, usual.position, weights)
+            code = loop.on_all_ranks(lambda: _code_of(self._choose(step, 1, is_behind=is_behind)))
+            return [code == Turn.REAL] if code != _USUAL else None
+        parts = loop.division.whole if may_divide and not loop.host.header.keeps_whole else 1
+        return self._choose(step, parts or 1, is_behind=is_behind)
+
+    def _check_batch(self) -> None:
+        """Raise `ConfigError` if the steps of this node have another size than those of the run."""
+        loop = self._loop
+        if loop.steps.ratio == 1:
+            return
+        own, reference = loop.host.header.own_step_size.batch, loop.host.view.reference.batch
+        if own and reference and own != reference:
+            raise ConfigError(
+                f"a step of this node has {own} samples, and one of the run has {reference}. But all nodes must have "
+                f"the same batches, because they share only the backward passes, as {loop.way.cause.reason}. Give "
+                "all nodes the same batch size. If the script keeps no state from batch to batch, start all nodes "
+                "with --repeat-calls instead"
+            )
 
     def limit_extra_samples(self) -> None:
         """Let only the iterations of other lanes count as extra. The run's progress is then that of the lanes."""
         steps = self._loop.steps
         steps.least = 0 if self._repeated - steps.extra >= 1 else sys.maxsize
 
-    def _choose(self, step: int, micro_batches: int) -> list[bool] | None:
+    def _choose(self, step: int, micro_batches: int, *, is_behind: bool) -> list[bool] | None:
         """Return whether each micro-batch of a step is real, on rank 0."""
         loop, run = self._loop, self._loop.run()
         if run.ended or loop.steps.detached:
             return None
-        if self._copies != loop.host.view.copies:
-            self._copies, self._trained_before = loop.host.view.copies, run.progress
-        is_behind = loop.steps.samples_at(step + 1) <= self._trained_before
         self._follow_peers(step, is_behind=is_behind)
         if self._has_lost_node and 0 < run.target <= loop.steps.samples_at(step + 2):
             self._explain_shortfall()
@@ -89,10 +106,22 @@ class SharedSteps:
         lanes, _ = lanes_at(step, step, own.index, own.gifts)
         real = [lane in lanes for lane in lanes_of_step(loop.host.run_id, step, micro_batches, own.count)]
         self._taken += sum(real) / micro_batches
+        if self._lacks_steps(step):
+            return [True] * micro_batches
         # A script that lags would delay the run's end, and train at learning rates that the run has left.
         if loop.stops_alone and step >= self._peer_head:
             self._add_extra(real)
         return real
+
+    def _lacks_steps(self, step: int) -> bool:
+        """Return whether the run lacks steps that all scripts have passed, such as those of a script that restarts.
+
+        No script can go back to these, so the nodes train as many iterations of other lanes.
+        """
+        loop, count = self._loop, self._lane.report.count
+        if len(self._heads) < count - 1:
+            return False
+        return loop.steps.samples_at(max(0, min(step, *self._heads.values()) - count)) > loop.run().progress
 
     def _explain_shortfall(self) -> None:
         """Say why the run ends short of its target, if it does: no script can go back to an earlier iteration."""
@@ -117,6 +146,8 @@ class SharedSteps:
         place, header = loop.host.source.place() or ALONE, loop.host.header
         if not lane.holds(place.count, now):
             self._has_lost_node |= place.count < lane.report.count
+            if (place.index, place.count) != (lane.report.index, lane.report.count):
+                self._heads.clear()
             lane.place(place.index, place.count)
         if now < self._report_at or not loop.stops_alone:
             return
@@ -127,6 +158,8 @@ class SharedSteps:
             lane.read(step, self._taken, now)
         if (version := header.peer_lane.version) != self._heard and (peer := header.peer_lane.read()) is not None:
             self._heard, self._peer_head = version, peer.head
+            if peer.count == lane.report.count and peer.index != lane.report.index:
+                self._heads[peer.index] = peer.head
             lane.hear(peer, 0)
             if is_behind and now - self._began_at > LEAD_S:
                 lane.stand_aside(peer)

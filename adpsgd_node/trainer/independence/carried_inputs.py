@@ -1,0 +1,90 @@
+"""Find out whether the model gets other inputs for the same batch, as with a hidden state that the script carries.
+
+A dry iteration has the batch and the random numbers of the iteration before it, so the model should get the same
+tensors. A number in a tensor of its own, such as a temperature, may differ.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from adpsgd_node.trainer.dry.calls import Key, Site
+from adpsgd_node.trainer.dry.computing import Call
+from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.dry.structures import tensors_in
+from adpsgd_node.trainer.independence.object_state import differences
+
+DIFFERENT_ITERATIONS = 3
+"""So many comparisons of one kind must show other inputs. One proves nothing, as a copy may be of an older batch."""
+MAX_TENSORS = 256
+"""Most inputs of an iteration that are compared."""
+MAX_SAMPLED = 1024
+"""Most values of an input that are compared."""
+
+_Inputs = dict[tuple[Key, int], tuple[str, torch.Size, Tensor]]
+"""For each tensor among the arguments of an iteration's calls: the called module, its shape and some of its values."""
+
+
+class CarriedInputs:
+    """Compares the inputs of the trained modules in iterations that follow each other."""
+
+    def __init__(self, reads_ahead: Callable[[], bool], found: Callable[[str], None]) -> None:
+        """reads_ahead: returns whether the script holds a further batch. found: gets the name of the module."""
+        self.is_done = False
+        self._reads_ahead, self._found = reads_ahead, found
+        self._generators = DrawnGenerators(searches_at_once=True)
+        self._inputs: _Inputs = {}
+        self._last_inputs: _Inputs = {}
+        self._counts = Counter[Site]()
+        self._is_dry = self._was_dry = self._repeats_draws = self._has_followed_real = False
+        self._different = {False: 0, True: 0}
+        """The comparisons with other inputs so far, by whether the earlier iteration was dry."""
+
+    def note_call(self, site: Site, call: Call) -> None:
+        if self.is_done or len(self._inputs) >= MAX_TENSORS or not ITERATIONS.calls.is_of_run(call):
+            return
+        self._repeats_draws = ITERATIONS.has_rewound
+        self._counts[site] += 1
+        for place, tensor in enumerate(tensors_in((call.given, call.named))):
+            is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
+            # An input with gradients is computed from the weights, which change.
+            if is_plain and tensor.numel() > 1 and not tensor.requires_grad:
+                values = tensor.reshape(-1)[:: tensor.numel() // MAX_SAMPLED | 1].clone()
+                self._inputs[(site, self._counts[site]), place] = call.name, tensor.shape, values
+
+    def iteration_begins(self, *, is_dry: bool) -> None:
+        if self._inputs:
+            if self._is_dry and not self.is_done:
+                self._compare()
+            self._last_inputs, self._was_dry = self._inputs, self._is_dry
+        self._inputs, self._counts, self._is_dry = {}, Counter(), is_dry
+
+    def _compare(self) -> None:
+        pairs = [(new, old) for key, new in self._inputs.items() if (old := self._last_inputs.get(key))]
+        pairs = [(new, old) for new, old in pairs if new[1] == old[1] and new[2].device == old[2].device]
+        if not pairs:
+            return
+        different = [new[0] for new, old in pairs if differences(new[2], old[2]).any()]
+        self._has_followed_real |= not self._was_dry
+        if not different:
+            self._different[self._was_dry] = 0
+            # A state that soon forgets is the same in two dry iterations, so only a real one before shows it.
+            self.is_done = self._has_followed_real and not self._different[False]
+            return
+        # A prefetcher may have transformed the whole batch with the random numbers of the iteration before.
+        may_be_prefetcher = not self._was_dry and len(different) == len(pairs) and self._reads_ahead()
+        if may_be_prefetcher or not self._repeats_draws:
+            return
+        if not self._generators.are_known:
+            ITERATIONS.find_drawn_generators()
+            self._generators.step_ended()
+            return
+        self._different[self._was_dry] += 1
+        if self._different[self._was_dry] == DIFFERENT_ITERATIONS:
+            self.is_done = True
+            self._found(f"an input of {different[0]}")

@@ -1,0 +1,62 @@
+"""Look for all signs of state in a few iterations. Usual iterations have no check, and pay nothing for it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from adpsgd_node.core.loop.passes import Passes
+from adpsgd_node.core.loop.way import Cause
+from adpsgd_node.trainer.data.order import length_of
+from adpsgd_node.trainer.dry.calls import Site
+from adpsgd_node.trainer.dry.computing import Call
+from adpsgd_node.trainer.independence.carried_inputs import CarriedInputs
+from adpsgd_node.trainer.independence.loader_state import LoaderCounts, data_sets_in
+from adpsgd_node.trainer.independence.model_state import ModelState
+from adpsgd_node.trainer.independence.row_tables import RowTables
+from adpsgd_node.trainer.training import Training
+
+
+class Check:
+    """One look at a script's iterations; see `Watcher` in `trainer/dry/iterations.py`."""
+
+    def __init__(self, training: Training, passes: Passes, found: Callable[[Cause, str], None]) -> None:
+        """found: gets a sign, and the name of what has shown it."""
+        self._has_seen_real = False
+        exchanged = training.guard.inventory.exchanged
+        self._model = ModelState(
+            averaged={(id(entry.owner._buffers), entry.slot) for entry in exchanged if not entry.own},
+            device=training.guard.inventory.device,
+            found=functools.partial(found, Cause.MODEL_STATE),
+        )
+        self._inputs = CarriedInputs(
+            lambda: passes.current is not None and bool(passes.current.held_ahead),
+            functools.partial(found, Cause.INPUTS),
+        )
+        self._counts = LoaderCounts(functools.partial(found, Cause.LOADER_COUNT))
+        # Without a loader, other inputs only show that the script reads on. Its calls are then computed anyway.
+        self._inputs.is_done = self._counts.is_done = not passes.sizes
+        data, batch = passes.current and passes.current.form.data, passes.shape.batch if passes.shape else 0
+        sizes = {size for part in data_sets_in(data) if batch and (size := length_of(part) or 0) > batch}
+        self._tables = RowTables(data, sizes, batch, functools.partial(found, Cause.ROW_TABLE))
+
+    @property
+    def is_done(self) -> bool:
+        parts = self._model, self._inputs, self._counts, self._tables
+        return self._has_seen_real and all(part.is_done for part in parts)
+
+    def iteration_begins(self, *, is_dry: bool) -> None:
+        self._inputs.iteration_begins(is_dry=is_dry)
+        self._tables.iteration_ends()
+        if not is_dry:
+            self._has_seen_real = True
+            self._tables.iteration_begins()
+
+    def call(self, site: Site, call: Call, make: Callable[[], Any]) -> Any:
+        self._inputs.note_call(site, call)
+        return self._model.call(site, call, make)
+
+    def load(self, loader: Any, load: Callable[[], Any]) -> Any:
+        self._tables.iteration_ends()
+        return self._counts.load(loader, load)

@@ -1,0 +1,96 @@
+"""Find out whether an iteration writes into a table that has an entry for each row of the training data.
+
+A node that repeats iterations would fill in only its own rows.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Collection
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from adpsgd_node.trainer.independence.object_state import differences
+from adpsgd_node.trainer.search import name_of, objects_near, script_variables
+
+MAX_SEARCHED = 10_000
+"""Most objects among which tables are looked for, those nearest to the script's variables first."""
+MAX_TABLE_BYTES = 1 << 30
+"""A larger array is taken for the data itself, which may lie on a disk."""
+MAX_COPIED = 1 << 20
+"""Of a table with more values, only so many are compared, but at least one for each row."""
+WRITING_ITERATIONS = 2
+"""A table must change in so many real iterations in a row. The end of an epoch may change it once."""
+
+
+class RowTables:
+    """Compares the script's tables before and after a few real iterations."""
+
+    def __init__(self, data: Any, sizes: Collection[int], batch: int, found: Callable[[str], None]) -> None:
+        """sizes: the rows of the data set and of those in it. found: gets the table's name."""
+        self.is_done = not sizes
+        self._data, self._sizes, self._batch, self._found = data, sizes, batch, found
+        self._tables: list[Any] | None = None
+        self._before: list[Any] | None = None
+        self._iterations = 0
+
+    def iteration_begins(self) -> None:
+        if self.is_done:
+            return
+        if self._tables is None:
+            things = objects_near([self._data, *script_variables()], MAX_SEARCHED, not_inside=(Optimizer,))
+            self._tables = list(filter(self._may_be_table, things))
+        self._before = list(map(self._reading, self._tables))
+
+    def iteration_ends(self) -> None:
+        """Call this before the next batch is loaded, as a data set's cache is no table of the training."""
+        if self._tables is None or self._before is None:
+            return
+        pairs, self._before = zip(self._tables, self._before, strict=True), None
+        self._tables = [table for table, before in pairs if self._has_written_rows(table, before)]
+        self._iterations += 1
+        self.is_done = not self._tables or self._iterations == WRITING_ITERATIONS
+        if self.is_done and self._tables:
+            name = name_of(self._tables[0])
+            self._found(f"`{name}`" if name else f"a {type(self._tables[0]).__name__}")
+
+    def _may_be_table(self, thing: Any) -> bool:
+        kind = type(thing)
+        if kind is list:
+            return len(thing) in self._sizes
+        if issubclass(kind, dict):  # a dict by row fills up during the first epoch
+            return not thing or isinstance(next(iter(thing)), int | np.integer)
+        if kind is Tensor:
+            if thing.layout is not torch.strided or thing.is_meta or thing.is_nested or thing.requires_grad:
+                return False
+        elif kind is not np.ndarray or thing.dtype.kind not in "biuf" or not thing.flags.writeable:
+            return False
+        return thing.nbytes <= MAX_TABLE_BYTES and any(size in self._sizes for size in thing.shape)
+
+    def _reading(self, table: Any) -> Any:
+        """Return a copy of a table's entries. For an array, that is a tensor with some values of each row."""
+        if isinstance(table, list):
+            return list(table)
+        if isinstance(table, dict):
+            return list(table.values()) if len(table) in self._sizes else len(table)
+        axis = next((axis for axis, size in enumerate(table.shape) if size in self._sizes), 0)
+        rows = table.movedim(axis, 0) if isinstance(table, Tensor) else np.moveaxis(table, axis, 0)
+        if rows.ndim > 1:
+            rows = rows[(slice(None), *[0] * (rows.ndim - 2), slice(1 + MAX_COPIED // len(rows)))]
+        return rows.clone() if isinstance(rows, Tensor) else torch.from_numpy(rows.astype(np.float64))
+
+    def _has_written_rows(self, table: Any, before: Any) -> bool:
+        """Return whether some rows of a table have changed, but not all, as they do in an average of the weights."""
+        if isinstance(before, int):
+            return len(table) - before == self._batch > 1
+        if len(after := self._reading(table) if len(table) else ()) != len(before):
+            return False
+        if isinstance(before, list):
+            return 0 < sum(map(operator.is_not, before, after)) < len(before)
+        if after.shape != before.shape:
+            return False
+        return 0 < int(differences(before, after).reshape(len(before), -1).any(1).sum()) < len(before)
