@@ -96,7 +96,8 @@ class PacedCount:
         turn = self._pacer.turn(self.position(count), end=end and self.position(end), can_repeat=can_repeat)
         if loop.way.is_backward_only:
             self._uncounted = self.position(count + 1) - self.position(count)
-            if (real := self._shared.choose(max(0, count - self.head_start), may_divide=False)) is not None:
+            real = self._shared.choose(max(0, count - self.head_start), self.position(count), may_divide=False)
+            if real is not None:
                 turn = Turn.REAL if real[0] else Turn.DRY if can_repeat else Turn.IDLE
         if turn is Turn.IDLE:
             loop.skip_step(catching_up=not loop.steps.made)

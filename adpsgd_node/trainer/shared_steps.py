@@ -49,15 +49,17 @@ class SharedSteps:
         self._has_lost_node = False
         self._began_at = self._report_at = time.monotonic()
 
-    def choose(self, step: int, *, may_divide: bool) -> list[bool] | None:
+    def choose(self, step: int, position: float, *, may_divide: bool) -> list[bool] | None:
         """Return whether each part of the step with this number is real; None if `Pacer.turn` decides, as on one node.
 
         A step that is not divided has one part, and a divided one has a part for each micro-batch.
+
+        position: the script's position before the step.
         """
         loop, view = self._loop, self._loop.host.view
         if self._copies != view.copies:
             self._copies, self._trained_before = view.copies, loop.run().progress
-        is_behind = loop.steps.samples_at(step + 1) <= self._trained_before
+        is_behind = position + loop.steps.usual_samples() / loop.steps.scale <= self._trained_before
         if loop.way.is_backward_only:
             # The buffers that the node has restored or copied have the effects of the steps before.
             ITERATIONS.calls.undoes_buffers = is_behind or loop.steps.detached

@@ -22,6 +22,7 @@ from adpsgd_node.trainer.data.order import ALONE, is_sharded, length_of, order_o
 from adpsgd_node.trainer.data.pass_iterator import PassIterator
 from adpsgd_node.trainer.data.prefetching import Loading
 from adpsgd_node.trainer.data.sampler_epochs import unconsumed
+from adpsgd_node.trainer.data.shard import samples_in
 from adpsgd_node.trainer.loader import index_sampler, indexed_by
 from adpsgd_node.trainer.ranks.rank import this_rank
 
@@ -46,6 +47,8 @@ class EarlyPass(PassIterator):
         self.around = loops_around_pass()
         self.handed = 0
         """Number of batches that the pass has yielded before the script joined."""
+        self.rows = 0
+        """The rows in the latest of these; 0 if they are not known."""
         self.rest: PassIterator | None = None
         """Yields the further batches once this pass has turned out to be a training pass; None before."""
         self._run = run
@@ -66,7 +69,7 @@ class EarlyPass(PassIterator):
             if self._thread != threading.get_ident():  # a prefetching thread has begun the pass
                 self.around = loops_around_pass()
         batch = next(self._batches)
-        self.handed += 1
+        self.handed, self.rows = self.handed + 1, samples_in(batch) or 0
         self._handed_out(self)
         return batch
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from adpsgd_node.auto.data.early_pass import EarlyPass
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence, ScriptPass
 from adpsgd_node.auto.pace.planner import Planner
 from adpsgd_node.auto.pace.stream_length import StreamLength
@@ -61,9 +62,9 @@ class PacedBatches(Batches):
         """Go on with the pass that `begin` returns, as the script's next training has begun within this pass."""
         self._begin_rest = begin
 
-    def adopt_early(self, batches: Iterator[Any], handed: int, *, holds_none: bool) -> None:
-        """Continue the pass in which the script has joined. batches: its iterator so far. See `Batches.adopt`."""
-        del batches
+    def adopt_early(self, early: EarlyPass | None, handed: int, *, holds_none: bool) -> None:
+        """Continue the pass in which the script has joined; see `Batches.adopt`. early: None if that is dropped."""
+        del early
         self.adopt(handed, holds_none=holds_none)
 
     def go_along_early(self, other: Batches, batches: Iterator[Any], handed: int) -> None:

@@ -76,7 +76,7 @@ class Planner:
             loop.rank.count == 1 and not self._pacer.remembers
         )  # ranks hear of others at different times
         if self.has_same_batches:
-            real = self._shared.choose(self.position.steps, may_divide=may_divide and can_repeat)
+            real = self._shared.choose(self.position.steps, position, may_divide=may_divide and can_repeat)
             if real is not None:
                 self.trains_alone = False
                 return _plan_of_lanes(real, position, can_repeat=can_repeat)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
+from adpsgd_node.auto.data.early_pass import EarlyPass
 from adpsgd_node.auto.pace.batch_cadence import ScriptPass
 from adpsgd_node.auto.pace.paced_batches import PacedBatches
 from adpsgd_node.core.loop.passes import Pass
@@ -19,24 +20,22 @@ from adpsgd_node.trainer.loader import NO_BATCH, Batches
 class TrueBatches(PacedBatches):
     """The iterator of one such pass. A dry iteration gets its true batch in place of a copy."""
 
-    def adopt_early(self, batches: Iterator[Any], handed: int, *, holds_none: bool) -> None:
+    def adopt_early(self, early: EarlyPass | None, handed: int, *, holds_none: bool) -> None:
         loop = self._assigned.loop
         drawing = self._drawing = self._assigned.begin()
         assert isinstance(drawing, WholeDrawing), "the script trains on it"
-        self._batches = batches
+        self._batches = iter(()) if early is None else early.batches
+        shape = drawing.this.shape
+        samples = min(shape.batch, shape.size) if shape else loop.own_batch.stream_batch or (early and early.rows) or 1
         has_own_model = loop.restored.is_at_save or not (loop.has_donor or loop.run().progress)
         read_past = handed - 1 if holds_none else 0
         loop.passes.pass_over(drawing.this, read_past)
         for _ in range(drawing.this.taken, handed):
-            drawing.count(self._usual_samples(drawing), is_no_op=not has_own_model)
+            drawing.count(samples, is_no_op=not has_own_model)
 
     def go_along_early(self, other: Batches, batches: Iterator[Any], handed: int) -> None:
         del other, handed
         self._batches, self._has_partner = batches, True
-
-    def _usual_samples(self, drawing: Drawing) -> int:
-        shape = drawing.this.shape
-        return min(shape.batch, shape.size) if shape else self._assigned.loop.own_batch.stream_batch or 1
 
     @property
     def _can_copy(self) -> bool:

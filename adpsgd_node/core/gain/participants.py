@@ -76,6 +76,8 @@ class Participants:
     def __init__(self, own: NodeId) -> None:
         self._own = own
         self._steps = Speeds(lambda entry: entry.steps)
+        self._own_steps = Speeds(lambda entry: entry.steps)
+        """This node's steps without its pauses, which make no gradient stale."""
         self._exchanges = Speeds(lambda entry: entry.exchanges)
         self._samples = Speeds()
         self._batches: dict[NodeId, float] = {}
@@ -108,6 +110,8 @@ class Participants:
         self._without_step = {entry.node for entry in entries if not entry.steps}
         self._batches = {entry.node: batch_part(entry, reference_batch) for entry in entries}
         self._steps.update(now, entries)
+        self._own_steps.update(now, (entry for entry in entries if entry.node == self._own))
+        self._own_steps.forget_pause(self._own)
         self._exchanges.update(now, entries)
 
     def count(self, now: float) -> tuple[int, float]:
@@ -129,7 +133,7 @@ class Participants:
 
     def own_speed(self, now: float) -> float:
         """Return 1 / t: this node's steps for each step of the fastest node, at most 1; 1 if that is not known."""
-        own = self.own_steps_per_s(now)
+        own = max(self.own_steps_per_s(now), self._own_steps.of(self._own, now) or 0.0)
         fastest = max(filter(None, (self._speed(node, now) for node in self._batches)), default=0.0)
         return own / fastest if own and own < fastest else 1.0
 

@@ -26,6 +26,9 @@ READINGS = 12
 PATIENCE = 2.0
 """A node that is silent for this many times its usual interval between updates counts as slower from then on."""
 
+PAUSE = 10.0
+"""See `Speeds.forget_pause`."""
+
 
 @dataclass(frozen=True, slots=True)
 class ProgressEntry:
@@ -244,3 +247,12 @@ class Speeds:
         span_s = until - since
         late_s = now - until - PATIENCE * span_s / (len(readings) - 1)
         return (last - first) / (span_s + max(0.0, late_s))
+
+    def forget_pause(self, node: NodeId) -> None:
+        """Drop a node's readings before a pause that has ended, such as a restart of its script.
+
+        A pause takes `PAUSE` times as long as the next interval. A node that has become slow has no such interval.
+        """
+        readings = self._readings.get(node, deque())
+        if len(readings) >= 3 and readings[-2][0] - readings[-3][0] > PAUSE * (readings[-1][0] - readings[-2][0]):
+            self._readings[node] = deque([readings[-2], readings[-1]], READINGS)
