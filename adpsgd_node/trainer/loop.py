@@ -107,6 +107,7 @@ class LoopHost:
     """Whether this node may stop at a step of its own. False with allreduce, where all nodes step and stop together."""
     between_batches: Callable[[], None]
     """Saves a requested state, for a loop that does not ask `should_stop`; raises `SystemExit` if the node leaves."""
+    save_last_state: Callable[[], None]
     finish: Callable[[FinishReason], object]
     keeps_best: Callable[[], bool]
     """Returns whether the script's last evaluation may still choose the run's model."""
@@ -185,7 +186,7 @@ class Loop:
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
         self.host, self.restored = host, restored
-        self.way = Way(training, self.steps, host.header, self.run, self.on_all_ranks)
+        self.way = Way(training, self.steps, host.header, self.run, self.on_all_ranks, host.save_last_state)
         self.place = ScriptPlace(self.steps, host.header, host.view, host.progress)
         self.place.watch_saves(host.script_folder, training.fingerprint, restored.saved_epochs)
         self.driver = first_driver(self)

@@ -768,6 +768,7 @@ class Node:
             target_epochs=self._connection.attached.target_epochs,
             stops_alone=stops_alone,
             between_batches=self._between_batches,
+            save_last_state=self._save_last_state,
             finish=self._finish_for,
             keeps_best=lambda: self._keeps_best,
             vote_to_end=functools.partial(self.end_run, vote=True),

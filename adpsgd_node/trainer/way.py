@@ -46,7 +46,9 @@ class Way:
         header: Header,
         run: Callable[[], Run],
         on_all_ranks: Callable[[Callable[[], int]], int],
+        save_state: Callable[[], None],
     ) -> None:
+        """save_state: saves the optimizers' state for the script's next start."""
         self.cause = Cause.NONE
         """Why this script shares only its backward passes."""
         self.may_change = False
@@ -54,7 +56,7 @@ class Way:
         self.step_to_check = 0
         """`Steps.tried` from which on `before_step` has work, unless the header has a cause."""
         self._training, self._steps, self._header = training, steps, header
-        self._run, self._on_all_ranks = run, on_all_ranks
+        self._run, self._on_all_ranks, self._save_state = run, on_all_ranks, save_state
         self._evidence = self._data_in_order = ""
         self._found = Cause.NONE
         self._check: Check | None = None
@@ -139,6 +141,7 @@ class Way:
 
     def _restart(self, cause: Cause) -> NoReturn:
         self._header.own_cause = cause
+        self._save_state()
         fact = f"the nodes share only the backward passes of this script, as {self._reason(cause)}"
         if trainer_fd() is None:
             raise ConfigError(f"{fact}. Give the callback compute_calls=True, and start the script again on all nodes")

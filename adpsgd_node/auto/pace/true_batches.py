@@ -25,8 +25,10 @@ class TrueBatches(PacedBatches):
         drawing = self._drawing = self._assigned.begin()
         assert isinstance(drawing, WholeDrawing), "the script trains on it"
         self._batches = iter(()) if early is None else early.batches
-        shape = drawing.this.shape
-        samples = min(shape.batch, shape.size) if shape else loop.own_batch.stream_batch or (early and early.rows) or 1
+        if (shape := drawing.this.shape) is not None:
+            samples = min(shape.batch, shape.size)
+        else:
+            samples = loop.own_batch.stream_batch or (0 if early is None else early.rows) or 1
         has_own_model = loop.restored.is_at_save or not (loop.has_donor or loop.run().progress)
         read_past = handed - 1 if holds_none else 0
         loop.passes.pass_over(drawing.this, read_past)

@@ -168,8 +168,14 @@ class ScriptRunner:
         self._samples |= {one.number: one.node.run_store.samples for one in self._trainings.all_open}
         return sum(self._samples.values())
 
-    def _wants_restart(self) -> bool:
-        return any(one.node.takes_restart_request() for one in self._trainings.all_open)
+    async def _wants_restart(self) -> bool:
+        """Return whether the script has ended only to start again, and keep its optimizers' state for that start."""
+        asking = [one.node for one in self._trainings.all_open if one.node.takes_restart_request()]
+        if asking and self._link_task is not None:
+            await asyncio.wait({self._link_task}, timeout=LINK_END_S)
+        for node in asking:
+            await node.checkpointing.keep_stopped()
+        return bool(asking)
 
     async def _follows_new_run(self) -> bool:
         """Wait for the first machine's `--fresh` if this one has a token and another command; return whether it came.

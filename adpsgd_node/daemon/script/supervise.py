@@ -18,7 +18,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 
 from adpsgd_node.core.backoff import backoff_s
@@ -220,7 +220,7 @@ class Supervisor:
         self._stepped = True
 
     async def run(
-        self, progress: Callable[[], int], wants_restart: Callable[[], bool] = lambda: False
+        self, progress: Callable[[], int], wants_restart: Callable[[], Awaitable[bool]] | None = None
     ) -> Exited | None:
         """Start and restart the script until it succeeds, restarts run out, or `stop` is called.
 
@@ -241,7 +241,7 @@ class Supervisor:
             finally:
                 if terminal is not None:
                     terminal.close()
-            if wants_restart():
+            if wants_restart is not None and await wants_restart():
                 continue
             if exited.succeeded or self._stopping.is_set():
                 break
