@@ -362,7 +362,9 @@ class PlainLoop:
         self._side_loaders |= {early.loader for early in within_step} - {early.loader for early in zipped}
         rest = self._paced(loader, iterate)
         holds_none = enclosing is not None and enclosing.is_read_directly and len(zipped) == 1
-        rest.adopt_early(next((early for early in zipped if early.loader is loader), None), handed, holds_none=holds_none)
+        rest.adopt_early(
+            next((early for early in zipped if early.loader is loader), None), handed, holds_none=holds_none
+        )
         for early in (early for early in within_step if early.loader in self._side_loaders):
             early.rest = SideBatches(early.loader, early.batches, self._cadence)
         for early in zipped:

@@ -77,6 +77,8 @@ class Setting:
     weight: float = 1.0
     """What a sample counts toward the run's progress."""
     divides: bool = False
+    cause: int = 0
+    """The `Cause` for which the run shares only its backward passes."""
 
     def stretch(self) -> range:
         batches = -(-self.size // self.batch)
@@ -97,6 +99,8 @@ class Outcome:
     extra: int
     warnings: list[str]
     remarks: str
+    restarts_for: int
+    """The `Cause` for which the script has ended to start again; 0 if it has run to its end."""
 
     @property
     def rows(self) -> list[int]:
@@ -146,7 +150,7 @@ class Bench:
         def prepare() -> None:
             header = self.header
             self.set_nodes(setting.nodes)
-            header.divides = setting.divides
+            header.divides, header.cause = setting.divides, setting.cause
             if setting.weight < 1:
                 header.weight = setting.weight
                 header.rate_factor = 1.0
@@ -192,6 +196,7 @@ class Bench:
             extra=header.extra_samples if header else 0,
             warnings=warned,
             remarks=str(header.remarks) if header else "",
+            restarts_for=header.own_cause if header and header.wants_restart else 0,
         )
 
     @property
@@ -230,7 +235,11 @@ def _main() -> None:
             if setting.nodes:
                 bench.join()
                 sys.argv = ["auto", "test-run", script]
-                auto.main()
+                try:
+                    auto.main()
+                except SystemExit:
+                    if not bench.header.wants_restart:
+                        raise
             else:
                 exec(compile(Path(script).read_text(), script, "exec"), {"__name__": "__main__"})
         texts = [str(one.message) for one in warned if one.category is RuntimeWarning]

@@ -134,7 +134,9 @@ class Participants:
     def own_speed(self, now: float) -> float:
         """Return 1 / t: this node's steps for each step of the fastest node, at most 1; 1 if that is not known."""
         own = max(self.own_steps_per_s(now), self._own_steps.of(self._own, now) or 0.0)
-        fastest = max(filter(None, (self._speed(node, now) for node in self._batches)), default=0.0)
+        # Without a reference batch, `_speed` is in samples, of which a step may have many.
+        speeds = (min(self._speed(node, now) or 0.0, self._steps.of(node, now) or 0.0) for node in self._batches)
+        fastest = max(speeds, default=0.0)
         return own / fastest if own and own < fastest else 1.0
 
     def speed_of_all(self, now: float) -> float:

@@ -107,6 +107,20 @@ def test_a_nodes_own_speed_is_that_of_its_steps_beside_the_fastest_nodes(own_ste
     assert participants.own_speed(20) == speed
 
 
+def test_a_node_is_not_slow_for_having_many_samples_in_a_step_of_unknown_size() -> None:
+    participants = Participants(A)
+    for now in range(1, 21):
+        participants.update(now, [ProgressEntry(node, now * 8, now * 8 * 24, 0, now) for node in (A, B)], divides=True)
+    assert participants.own_speed(20) == 1
+
+
+def test_a_node_is_not_slow_after_a_pause_of_its_script() -> None:
+    participants = Participants(A)
+    for now, steps in ((1, 8), (2, 16), (60, 24), (61, 32)):
+        participants.update(now, [ProgressEntry(A, steps, steps, 0, now), ProgressEntry(B, now * 8, now * 8, 0, now)])
+    assert participants.own_speed(61) == 1
+
+
 @pytest.mark.parametrize(
     ("similarity", "interval", "divisor", "part"),
     [(1, 1, 1, 0.25), (0.2, 1, 1, 0.625), (0, 1, 1, 1), (1, 50, 1, 1), (1, 1, 4, 1)],
