@@ -1,6 +1,6 @@
 """Serve the reads of the reader that `--batches` names; `batches` inserts the calls.
 
-Every node reads the batch of each iteration, and the nodes share out the iterations (`pace/shared_steps`), as they do
+Every node reads the batch of each iteration, and the nodes share out the iterations (`SharedSteps`), as they do
 without the option. The option saves the forward pass of a dry iteration: that gets a copy of the last real batch in
 place of its own, so its calls are repeated.
 

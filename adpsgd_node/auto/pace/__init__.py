@@ -3,8 +3,8 @@
 A *cadence* finds where the script's iterations and steps begin: by the batches of its loader (`batch_cadence`), or by
 its steps if it has no loader (`step_cadence`). For each step, `planner` says which iterations are real, from the
 script's `position` in the run. `accumulation` finds out whether a step's micro-batches may be divided among the nodes.
-`paced_batches` gives the script a real batch or a copy.
+`paced_batches` gives the script a real batch or a copy, and `true_batches` gives it every batch instead.
 
 A script without a loader may read its batches in a fixed order, which `batch_order` finds out. The nodes then share out
-its iterations (`shared_steps`).
+its iterations (`trainer/shared_steps`).
 """

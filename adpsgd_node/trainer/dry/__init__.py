@@ -10,7 +10,7 @@ is computed: a script may gain less time, but never gets a false value.
 | part of an iteration        | repeated by                              |
 |-----------------------------|------------------------------------------|
 | the batch                   | `batch_copies`                           |
-| the random numbers          | `generators`                             |
+| the random numbers          | `generators`, with `drawn_generators`    |
 | the calls of the model      | `calls`, with `effects` and `kept`       |
 | the check of their inputs   | `comparisons`                            |
 | their large outputs         | `deferred`                               |
@@ -19,5 +19,5 @@ is computed: a script may gain less time, but never gets a false value.
 | the weights, in catching up | `held_weights`                           |
 
 `trainer/pacer.py` decides which steps are dry, and `cost` measures their time. `cuda_graphs` has what is special about
-those.
+those. `trainer/way.py` decides whether iterations may be repeated at all.
 """

@@ -1,0 +1,105 @@
+"""Scripts with a hidden state start again on two real nodes, and then have one machine's state in each iteration."""
+
+from __future__ import annotations
+
+import collections
+import json
+
+import pytest
+
+from support.node_process import Nodes
+
+pytestmark = [pytest.mark.timeout(600)]
+
+SIZE, BATCH, EPOCHS = 400, 4, 2
+LIMIT_S = 400.0
+START = f"""
+import json, pathlib, time, torch
+from torch.utils.data import DataLoader
+torch.manual_seed(0)
+batches, trained, here = [], [], pathlib.Path.cwd()
+is_second_start = (here / "started").exists()
+(here / "started").touch()
+
+class Layer(torch.nn.Linear):
+    calls = 0
+    def forward(self, rows):
+        self.calls += 1
+        output = super().forward(rows.float()[:, None] / {SIZE}) * min(1, self.calls / 300)
+        output.register_hook(lambda _: note(rows))
+        time.sleep(0.01)
+        return (output - 1).square().mean()
+
+def note(rows):
+    trained.append(rows.tolist())
+
+def meet(rows):
+    batches.append(rows.tolist())
+    if is_second_start and len(batches) == 3:  # neither node may end the run before the other has joined it again
+        (here / "joined").touch()
+        while len(list(here.parent.glob("*/joined"))) < 2:
+            time.sleep(0.01)
+
+layer = Layer(1, 1)
+layer.calls = 0
+loader = DataLoader(range({SIZE}), {BATCH}, shuffle=True)
+"""
+LOOPS = {
+    "plain": f"""
+optimizer = torch.optim.Adam(layer.parameters(), lr=0.01)
+for epoch in range({EPOCHS}):
+    for rows in loader:
+        meet(rows)
+        layer(rows).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+""",
+    "lightning": f"""
+import lightning.pytorch as pl
+class Net(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = layer
+    def training_step(self, rows):
+        meet(rows)
+        return self.layer(rows)
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), lr=0.01)
+pl.Trainer(accelerator="cpu", max_epochs={EPOCHS}, accumulate_grad_batches=2, barebones=True).fit(Net(), loader)
+""",
+    "transformers": f"""
+import transformers
+class Trainer(transformers.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        meet(inputs["rows"])
+        return model(inputs["rows"])
+settings = transformers.TrainingArguments(
+    "out", num_train_epochs={EPOCHS}, per_device_train_batch_size={BATCH}, gradient_accumulation_steps=2,
+    use_cpu=True, save_strategy="no", report_to="none", disable_tqdm=True, remove_unused_columns=False,
+)
+Trainer(layer, settings, lambda rows: {{"rows": torch.tensor(rows)}}, range({SIZE})).train()
+""",
+}
+END = 'json.dump(dict(batches=batches, trained=trained, calls=layer.calls), open("result.json", "w"))\n'
+
+
+@pytest.mark.parametrize("loop", [pytest.param(name, marks=[pytest.mark.slow] * (name != "plain")) for name in LOOPS])
+async def test_a_model_that_counts_its_calls_gets_every_batch_on_both_nodes(nodes: Nodes, loop: str) -> None:
+    (script := nodes.folder / "train.py").write_text(START + LOOPS[loop] + END)
+    options = ("--auto", "--no-adascale", "--max-restarts=0", "--wait-for-nodes=2")
+    first = nodes.start("a", *options, script=[str(script)])
+    second = nodes.start("b", *options, script=[str(script)], seeds=[(await first.up()).self_member.address])
+    for node in (first, second):
+        await node.until(lambda node=node: node.process.poll() is not None, "its end", LIMIT_S)
+        assert node.process.returncode == 0, node.text()
+        assert "backward only, as the model's result depends on what its last call has changed" in node.text()
+        assert "WARNING" not in node.text(), node.text()
+
+    results = [json.loads((node.folder / "result.json").read_text()) for node in (first, second)]
+    assert results[0]["batches"] == results[1]["batches"]
+    rows = collections.Counter(row for batch in results[0]["batches"] for row in batch)
+    assert rows == dict.fromkeys(range(SIZE), EPOCHS)
+    assert [result["calls"] for result in results] == [EPOCHS * SIZE // BATCH] * 2
+    trained = {tuple(batch) for result in results for batch in result["trained"]}
+    assert len(trained) > 0.8 * EPOCHS * SIZE // BATCH
+    assert min(len(result["trained"]) for result in results) < 0.7 * EPOCHS * SIZE // BATCH
