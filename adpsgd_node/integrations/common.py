@@ -54,7 +54,9 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
 
     step_batches: the batches in a step, which are several with gradient accumulation.
     """
-    assigned = assign_loader(loader, loop_of(node), lenient=True)
+    # A loader that Lightning has built anew may have another length, but all epochs of a run have one size.
+    shape = loop_of(node).passes.shape
+    assigned = assign_loader(loader, loop_of(node), lenient=True, size=shape.size if shape else 0)
     loop_of(node).passes.expect(
         assigned.order() if assigned is not None and assigned.has_indices else None, step_batches
     )

@@ -153,6 +153,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
             self._average.begin_statistics_epoch()
         elif trainer.fit_loop._combined_loader is not self._pace.batches.loaders:
             _assign_loaders(trainer, self.node)  # `reload_dataloaders_every_n_epochs` has created new ones
+            self._length.follow_new_loaders()
             self._pace.read_new_loaders()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:

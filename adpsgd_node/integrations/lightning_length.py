@@ -55,6 +55,9 @@ class RunLength:
         """False if the Trainer has resumed from a checkpoint, and the run counts its steps from there."""
         self._added_steps = 0
         self._follows_schedules = False
+        self._first_epoch_steps = self.progress.epoch_steps
+        self._has_other_epochs = False
+        """Whether an epoch has had more or fewer steps than the first, so that the count is not `global_step`."""
 
     def begin(self) -> None:
         """Prepare the count, the limits and the schedules, once `paced` has the head start of an earlier start."""
@@ -73,6 +76,14 @@ class RunLength:
         """Number of epochs of this training, on all nodes together; None if not known."""
         return self._epochs().length or None
 
+    def follow_new_loaders(self) -> None:
+        """Move the position at which `max_steps` ends the training, if the epoch that begins has another length."""
+        progress = self.progress
+        self._has_other_epochs |= progress.epoch_steps != self._first_epoch_steps
+        if self._has_other_epochs and self._by_steps and progress.is_automatic and progress.epoch_steps:
+            steps_left = self._most_steps + self._added_steps - self._trainer.global_step
+            self.paced.limit = self._limit_of(self._trainer.current_epoch * progress.epoch_steps + steps_left)
+
     def after_step(self) -> None:
         """Fit the limits and the schedules to the run, whose target and reference batch may change at any time."""
         if self._step_ends is not None:
@@ -89,7 +100,7 @@ class RunLength:
             self._follow_schedules()
         if self._by_steps and self._most_steps > 0:
             most = limit.own_steps(self._most_steps) + self._added_steps * len(self._trainer.optimizers)
-            last = self.paced.last_count() if self.progress.is_automatic else 0
+            last = self.paced.last_count() if self.progress.is_automatic and not self._has_other_epochs else 0
             fit_loop.epoch_loop.max_steps = min(most, last or most)
         if self._follows_schedules and self._most_epochs > 0 and (epochs := self.run_epochs):
             is_last = self.paced.is_over(self.progress.count)

@@ -141,6 +141,8 @@ class FitPace:
         if self._loop.way.is_backward_only:
             if (batch := self.batches.real(remembers=False)) is NO_BATCH:
                 raise StopIteration
+            if not was_dry:
+                self._paced.count_true_batch()
         elif (batch := NO_BATCH if was_dry else self.batches.real(remembers=self._paced.remembers)) is NO_BATCH:
             if not was_dry and (not self.batches.can_copy or (self._ends_with_stream(0) and self._is_alone())):
                 raise StopIteration

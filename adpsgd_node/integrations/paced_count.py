@@ -109,16 +109,18 @@ class PacedCount:
         if is_dry:
             self._loop.between_batches()
         elif self._loop.way.is_backward_only:
-            self._count_true_batch()
+            self._shared.limit_extra_samples()
         else:
             # A whole step always counts, so extra samples must not leave the run behind its end.
             steps.least = 0 if is_divided or steps.least_weight < 1 else self.position(count + 1)
         if ITERATIONS.is_on:
             ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
 
-    def _count_true_batch(self) -> None:
-        """Add the batch of a real iteration to the latest pass. A step's first batch has all its samples."""
-        self._shared.limit_extra_samples()
+    def count_true_batch(self) -> None:
+        """Count the loaded batch of a real iteration, if only backward passes are shared.
+
+        A step's first batch stands for all its samples.
+        """
         if isinstance(drawing := self._loop.latest_drawing, WholeDrawing):
             if self._drawing not in (None, drawing):
                 self._loop.passes.leave(self._drawing.this)

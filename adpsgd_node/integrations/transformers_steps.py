@@ -250,6 +250,8 @@ class PacedTrainer:
             if not self._omits_training_step:
                 step(*given, **named)
             return self._loss / self._dry_batches
+        if not is_dry:
+            self._paced.count_true_batch()
         loss = self._division.micro_batch(step, *given, **named) if self._division else step(*given, **named)
         self._loss = self._loss + loss.detach()
         return loss

@@ -108,11 +108,12 @@ def forget_position(loader: Any) -> None:
         loader.next_iter_state = None
 
 
-def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False) -> AssignedLoader | None:
+def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False, size: int = 0) -> AssignedLoader | None:
     """Change a loader so that it yields this node's part of each epoch, and return its `AssignedLoader`.
 
     May be called again for the same loader. Returns None if the loader has a `NodeSampler`, which already does this.
     For an object that cannot be changed, such as a list, raises `ConfigError`, or returns None if `lenient` is set.
+    For `size`, see `AssignedLoader`.
     """
     plain = plain_loader(loader)
     known = getattr(type(plain), "assigned_loader", None)
@@ -132,7 +133,7 @@ def assign_loader(loader: Any, loop: Loop, *, lenient: bool = False) -> Assigned
         if lenient:
             return None
         raise ConfigError(f"node.loader() was given a {type(plain).__name__}: pass a torch DataLoader") from None
-    assigned = AssignedLoader(plain, loop, plain_type(plain).__iter__)
+    assigned = AssignedLoader(plain, loop, plain_type(plain).__iter__, size)
     override(
         plain,
         Patch.LOADER,

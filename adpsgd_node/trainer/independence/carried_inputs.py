@@ -26,8 +26,9 @@ MAX_TENSORS = 256
 MAX_SAMPLED = 1024
 """Most values of an input that are compared."""
 
-_Inputs = dict[tuple[Key, int], tuple[str, torch.Size, Tensor]]
-"""For each tensor among the arguments of an iteration's calls: the called module, its shape and some of its values."""
+_Input = tuple[str, torch.Size, Tensor]
+"""A tensor among the arguments of a call: the name of the called module, the tensor's shape, and some of its values."""
+_Inputs = dict[tuple[Key, int], _Input]
 
 
 class CarriedInputs:
@@ -66,10 +67,12 @@ class CarriedInputs:
 
     def _compare(self) -> None:
         pairs = [(new, old) for key, new in self._inputs.items() if (old := self._last_inputs.get(key))]
-        pairs = [(new, old) for new, old in pairs if new[1] == old[1] and new[2].device == old[2].device]
+        pairs = [(new, old) for new, old in pairs if new[1] == old[1]]
         if not pairs:
             return
-        different = [new[0] for new, old in pairs if differences(new[2], old[2]).any()]
+        # An iteration with several batches gets the last one of these in place of each.
+        earlier = list(self._last_inputs.values())
+        different = [new[0] for new, old in pairs if not any(_are_equal(new, one) for one in (old, *earlier))]
         self._has_followed_real |= not self._was_dry
         if not different:
             self._different[self._was_dry] = 0
@@ -88,3 +91,7 @@ class CarriedInputs:
         if self._different[self._was_dry] == DIFFERENT_ITERATIONS:
             self.is_done = True
             self._found(f"an input of {different[0]}")
+
+
+def _are_equal(one: _Input, other: _Input) -> bool:
+    return one[1] == other[1] and one[2].device == other[2].device and not differences(one[2], other[2]).any()

@@ -6,7 +6,6 @@ if the call before had been left out. The layers of torch itself keep only stati
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -132,7 +131,6 @@ def _state_of(call: Call) -> ObjectState:
     return ObjectState((type(part).__name__, part) for part in call.module.modules() if _may_keep_state(type(part)))
 
 
-@functools.cache
 def _may_keep_state(kind: type[nn.Module]) -> bool:
     return any(issubclass(base, nn.Module) and not base.__module__.startswith("torch.") for base in kind.__mro__)
 

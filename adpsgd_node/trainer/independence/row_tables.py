@@ -80,14 +80,15 @@ class RowTables:
         axis = next((axis for axis, size in enumerate(table.shape) if size in self._sizes), 0)
         rows = table.movedim(axis, 0) if isinstance(table, Tensor) else np.moveaxis(table, axis, 0)
         if rows.ndim > 1:
-            rows = rows[(slice(None), *[0] * (rows.ndim - 2), slice(1 + MAX_COPIED // len(rows)))]
+            index: Any = slice(None), *[0] * (rows.ndim - 2), slice(1 + MAX_COPIED // len(rows))
+            rows = rows[index]
         return rows.clone() if isinstance(rows, Tensor) else torch.from_numpy(rows.astype(np.float64))
 
     def _has_written_rows(self, table: Any, before: Any) -> bool:
         """Return whether some rows of a table have changed, but not all, as they do in an average of the weights."""
         if isinstance(before, int):
             return len(table) - before == self._batch > 1
-        if len(after := self._reading(table) if len(table) else ()) != len(before):
+        if not len(table) or isinstance(after := self._reading(table), int) or len(after) != len(before):
             return False
         if isinstance(before, list):
             return 0 < sum(map(operator.is_not, before, after)) < len(before)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
 
+from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.integrations.lightning import AdpsgdCallback
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer import division
@@ -133,6 +135,20 @@ class Fetching(Net):
         return super().training_step(batch, index)
 
 
+class Reloading(Net):
+    def __init__(self, record, stop_at, rows):
+        super().__init__(record, stop_at)
+        self.rows = rows
+
+    def train_dataloader(self):
+        return DataLoader(ROWS[: self.rows[self.current_epoch % len(self.rows)]], 10, shuffle=True)
+
+
+def reloading(*rows, **options):
+    kind = functools.partial(Reloading, rows=rows)
+    return {"kind": kind, "data": lambda: None, "reload_dataloaders_every_n_epochs": 1, **options}
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         return iter(torch.arange(1000.0)[:, None])
@@ -177,6 +193,10 @@ SCRIPTS = {
     "scheduled accumulation": {"more": [lambda: GradientAccumulationScheduler({0: 1, 1: 2})]},
     "manual optimization": {"kind": Adversarial},
     "dataloader_iter": {"kind": Fetching},
+    "growing data": reloading(60, 80, 100, 120),
+    "shrinking data": reloading(120, 100, 80, 60),
+    "growing data and max_steps": reloading(60, 120, 120, 120, max_steps=35, max_epochs=-1),
+    "shrinking data and max_steps": reloading(120, 80, 80, 80, 80, max_steps=41, max_epochs=-1),
 }
 
 
@@ -184,8 +204,9 @@ SCRIPTS = {
 def start(run, tmp_path):
     """Start a node's script. Its daemon takes the script's target, as a real one does."""
 
-    def start(record, place=DataParallelRank(0, 1), before=0, **options):  # noqa: B008
-        run(place=place, samples_before=before, script_folder=str(tmp_path / "kept"), takes_target=True)
+    def start(record, place=DataParallelRank(0, 1), before=0, cause=Cause.NONE, **options):  # noqa: B008
+        folder, fields = str(tmp_path / "kept"), {"cause": cause}
+        run(place=place, samples_before=before, script_folder=folder, takes_target=True, header_fields=fields)
         return fit(tmp_path, record, AdpsgdCallback(), **options)
 
     return start
@@ -203,6 +224,25 @@ def test_a_node_makes_one_machines_iterations_and_computes_its_part(start, tmp_p
     else:
         assert len(plain.trained) / 3 <= len(ours.trained) <= 0.7 * len(plain.trained)
         assert ours.forwards < 0.8 * plain.forwards
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_node_that_shares_only_backward_passes_computes_each_forward_pass(start, tmp_path, script):
+    plain = on_one_machine(tmp_path, **SCRIPTS[script])
+    start(ours := Record(), THREE, cause=Cause.OPTION, **SCRIPTS[script])
+    assert (ours.iterations, ours.outputs, ours.forwards) == (plain.iterations, plain.outputs, plain.forwards)
+    # The first step of each epoch has its backward pass on all nodes.
+    assert len(plain.trained) / 4 <= len(ours.trained) <= 0.75 * len(plain.trained)
+
+
+def test_such_a_node_catches_up_on_the_true_batches(start, tmp_path):
+    plain = on_one_machine(tmp_path)
+    start(ours := Record(), stop_at=("training", 17), cause=Cause.OPTION)
+    made, forwards, ours.trained = len(ours.iterations), ours.forwards, []
+    start(ours, before=170, cause=Cause.OPTION)
+    assert (ours.iterations[made:], ours.forwards - forwards) == (plain.iterations, plain.forwards)
+    assert ours.outputs == plain.outputs
+    assert ours.trained == plain.trained[:10] + plain.trained[120:130] + plain.trained[170:]
 
 
 def test_each_real_batch_trains_if_a_round_of_steps_has_begun_in_a_dry_one(start, monkeypatch):

@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 from transformers import BatchEncoding, Trainer, TrainerCallback, default_data_collator
 
+from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.model_buffer import Command
 from adpsgd_node.model_buffer.header import DataParallelRank
@@ -113,6 +114,31 @@ def test_callbacks_see_what_they_see_on_one_machine(run, tmp_path, monkeypatch, 
     assert target <= 4 * daemon.samples < target + 80
     # An epoch that other nodes have trained begins with a no-op step.
     assert daemon.samples <= len(trainer.model.trained[0]) <= daemon.samples + 30
+
+
+@pytest.mark.parametrize(
+    ("arguments", "target"),
+    [
+        (INTERVALS, 705),
+        (INTERVALS | {"gradient_accumulation_steps": 5, "per_device_train_batch_size": 2}, 705),
+        (INTERVALS | {"max_steps": 40, "data": Stream()}, 400),
+    ],
+    ids=["steps", "accumulated", "stream"],
+)
+def test_a_node_that_shares_only_backward_passes_computes_each_forward_pass(run, tmp_path, arguments, target) -> None:
+    (plain := trainer_of(tmp_path / "alone", alone := Events(), **arguments)).train()
+    daemon = run(target_samples=target, place=FOUR, header_fields={"cause": Cause.OPTION})
+    trainer = trainer_of(tmp_path / "node", events := Events(), AdpsgdCallback(), **arguments)
+    trainer.train()
+    assert (events.seen, trainer.model.counts) == (alone.seen, plain.model.counts)
+    assert daemon.samples == pytest.approx(target / 4, abs=20)
+
+
+def test_such_a_node_catches_up_on_the_true_batches(run, tmp_path) -> None:
+    daemon = run(target_samples=705, samples_before=300, header_fields={"cause": Cause.OPTION})
+    trainer = trainer_of(tmp_path, AdpsgdCallback())
+    assert (trainer.train().global_step, trainer.model.counts["computed"]) == (72, 72)
+    assert daemon.samples == pytest.approx(405, abs=10)
 
 
 def test_a_dry_step_runs_the_scripts_own_methods_but_not_the_model(run, tmp_path) -> None:

@@ -239,7 +239,7 @@ def test_a_script_may_go_on_after_an_error_of_its_loader(tmp_path: Path) -> None
             if index == 21:
                 raise OSError
             return index
-    loader = DataLoader(Rows(), {BATCH})
+    loader = DataLoader(Rows(), {BATCH}, sampler=list(range({SIZE})))
     for epoch in range({EPOCHS}):
         batches, count = iter(loader), 0
         while True:

@@ -212,7 +212,12 @@ def test_gradients_by_inputs_are_repeated(iteration) -> None:
 )
 @pytest.mark.parametrize("repeats_calls", [True, False])
 def test_the_gradients_of_inputs_and_features_are_true(iteration, repeats_calls: bool) -> None:
-    values = run(iteration, optimizer=standing_still, repeats_calls=repeats_calls).values
+    def seeded(*given):
+        if not repeats_calls:  # a dry iteration then has random numbers of its own
+            torch.manual_seed(0)
+        return iteration(*given)
+
+    values = run(seeded, optimizer=standing_still, repeats_calls=repeats_calls).values
     for at in (at for at, kind in enumerate(PATTERN) if kind == "d"):
         torch.testing.assert_close(values[at], values[at - 1])
 
