@@ -13,6 +13,8 @@ from adpsgd_node.source.syntax import called_name, incremented, walk
 from adpsgd_node.source.updates import Names, name_of, variable_of
 
 _READS_TENSOR = frozenset({"item", "tolist", "numpy"})
+_MAKES_TENSOR = frozenset({"tensor", "as_tensor", "zeros", "ones", "full"})
+"""Ranks put a flag into such a tensor to stop together."""
 _SIZES = frozenset({"len", "size", "shape", "numel", "ndim", "dim"})
 
 
@@ -41,15 +43,18 @@ def _flows(scope: Scope, line: int, holds_tensor: Callable[[ast.expr], bool]) ->
         calls = [one for one in walk([statement]) if isinstance(one, ast.Call)]
         makes_step = statement.lineno <= line <= (statement.end_lineno or 0)
         is_source = makes_step or not _READS_TENSOR.isdisjoint(map(called_name, calls))
+        is_new_tensor = bool(calls) and called_name(calls[0]) in _MAKES_TENSOR
         for name, target in _targets(statement):
             if name not in assigned:  # a sum that only grows is a count, such as that of the tokens
                 yield name, conditions
+            elif is_source or (holds_tensor(target) and not is_new_tensor):
+                yield name, None
             else:
-                yield name, None if is_source or holds_tensor(target) else conditions | _read(statement)
+                yield name, conditions | _read(statement)
         for call in calls:
             receivers = [call.func.value] if isinstance(call.func, ast.Attribute) else []
             if called_name(call) == "backward":
-                yield from ((name, None) for part in call.args or receivers for name in _read(part))
+                yield from ((name, None) for name in filter(None, map(name_of, call.args or receivers)))
             elif receivers and isinstance(statement, ast.Expr):  # as in `stopper.update(loss)`
                 yield variable_of(receivers[0])[0], Names().union(*map(_read, [*call.args, *call.keywords]))
 

@@ -171,6 +171,11 @@ NO_STATE = {
         "item": "self.cache[index] = self.dice.random(); self.load_s += time.time() % 1 + 0.01"
     },
     "an exit by a count of rows": {"setup": "seen = 0", "after": "seen += len(rows)\n        if seen % 20 == 0: break"},
+    "an exit by a flag in a tensor": {"after": "stop = torch.tensor(step % 50 > 45)\n        if stop.item(): break"},
+    "an exit after a validation": {
+        "after": "with torch.no_grad(): score = net(inputs)[0].sum().item() if step % 7 == 0 else 0\n"
+        "        if score: break"
+    },
     "an exit by the clock": {"after": "now = time.monotonic()\n        if now and step % 50 > 45: break"},
 }
 
