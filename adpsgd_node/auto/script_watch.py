@@ -116,7 +116,7 @@ class ScriptWatch:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""
         self._plain.script_ended(succeeded=succeeded)
         if (training := self.trainings.present) is not None and not training.loop.driver.by_framework:
-            if succeeded:
+            if succeeded and not training.loop.host.header.wants_restart:
                 finish_for(training.node, FinishReason.SCRIPT_ENDED)
             else:
                 training.node.detach()

@@ -31,6 +31,8 @@ MAX_CHECKED_STEPS = 64
 """Most steps of one check, dry ones included."""
 STEPS_WITH_RANKS = 16
 """The steps of a check on a node with several ranks, which must all end it at the same step."""
+MAX_QUOTED = 200
+"""Most characters of an error that a message quotes."""
 
 _OF_MACHINE = (AdpsgdError, MemoryError, torch.cuda.OutOfMemoryError, OSError)
 """Errors that a repeated value does not cause."""
@@ -122,29 +124,38 @@ class Way:
 
     def failed(self, error: BaseException | None) -> None:
         """Note an error that leaves the script's loop. Raises `SystemExit` if repeating may have caused it."""
-        if isinstance(error, Exception) and not isinstance(error, _OF_MACHINE) and self.has_repeated_values:
-            self.change(Cause.ERROR, f"{type(error).__name__}: {str(error).partition(chr(10))[0][:200]}")
+        is_in_repeated = self.has_repeated_values or (self._may_have_repeated and ITERATIONS.is_dry)
+        if is_in_repeated and isinstance(error, Exception) and not isinstance(error, _OF_MACHINE):
+            first_line = str(error).partition("\n")[0]
+            self.change(Cause.ERROR, f"{type(error).__name__}: {first_line[:MAX_QUOTED]}")
 
     @property
     def has_repeated_values(self) -> bool:
-        """Whether the latest values of the script are those of a repeated iteration."""
-        if not (self.may_change and ITERATIONS.is_on) or ITERATIONS.has_validated:
-            return False
-        return ITERATIONS.is_dry or (ITERATIONS.awaits_call and not ITERATIONS.backward_weight)
+        """Whether the script's latest loss is that of a repeated iteration."""
+        is_dry = not ITERATIONS.backward_weight if ITERATIONS.awaits_call else ITERATIONS.is_dry
+        return self._may_have_repeated and is_dry
+
+    @property
+    def _may_have_repeated(self) -> bool:
+        return self.may_change and ITERATIONS.is_on and not ITERATIONS.has_validated
 
     def change(self, cause: Cause, evidence: str) -> None:
         """Make the run share only its backward passes. Raises `SystemExit`, unless nothing is left to train."""
-        self.may_change, ITERATIONS.watcher = False, None
-        if not (self._steps.detached or self._run().ended):
-            self._evidence = evidence
-            self._restart(cause)
+        ITERATIONS.watcher = None
+        if self._steps.detached or self._run().ended:
+            self.may_change = False
+            return
+        # A script that catches each exception gets this one again at its next step.
+        self._found, self._evidence, self.step_to_check = cause, evidence, 0
+        self._restart(cause)
 
     def _restart(self, cause: Cause) -> NoReturn:
-        self._header.own_cause = cause
-        self._save_state()
         fact = f"the nodes share only the backward passes of this script, as {self._reason(cause)}"
+        self._header.own_cause = cause
         if trainer_fd() is None:
             raise ConfigError(f"{fact}. Give the callback compute_calls=True, and start the script again on all nodes")
-        self._header.wants_restart = 1
-        inform(f"{fact}. The script starts again, and catches up with the run")
+        if not self._header.wants_restart:
+            self._header.wants_restart = 1
+            inform(f"{fact}. The script starts again, and catches up with the run")
+            self._save_state()
         raise SystemExit(RESTART_CODE)

@@ -19,7 +19,6 @@ from torch.utils.data import DataLoader
 torch.manual_seed(0)
 batches, trained, here = [], [], pathlib.Path.cwd()
 is_second_start = (here / "started").exists()
-(here / "started").touch()
 
 class Layer(torch.nn.Linear):
     calls = 0
@@ -35,6 +34,8 @@ def note(rows):
 
 def meet(rows):
     batches.append(rows.tolist())
+    if len(batches) == 2:
+        (here / "started").touch()
     if is_second_start and len(batches) == 3:  # neither node may end the run before the other has joined it again
         (here / "joined").touch()
         while len(list(here.parent.glob("*/joined"))) < 2:
@@ -53,6 +54,20 @@ for epoch in range({EPOCHS}):
         layer(rows).backward()
         optimizer.step()
         optimizer.zero_grad()
+""",
+    "ranks": f"""
+torch.distributed.init_process_group("gloo")
+model, data = torch.nn.parallel.DistributedDataParallel(layer), [row // 2 for row in range(2 * {SIZE})]
+loader = DataLoader(data, {BATCH}, sampler=torch.utils.data.DistributedSampler(data, shuffle=False))
+optimizer = torch.optim.Adam(layer.parameters(), lr=0.01)
+for epoch in range({EPOCHS}):
+    for rows in loader:
+        meet(rows)
+        model(rows).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+if torch.distributed.get_rank():
+    raise SystemExit
 """,
     "lightning": f"""
 import lightning.pytorch as pl
@@ -86,7 +101,7 @@ END = 'json.dump(dict(batches=batches, trained=trained, calls=layer.calls), open
 @pytest.mark.parametrize("loop", [pytest.param(name, marks=[pytest.mark.slow] * (name != "plain")) for name in LOOPS])
 async def test_a_model_that_counts_its_calls_gets_every_batch_on_both_nodes(nodes: Nodes, loop: str) -> None:
     (script := nodes.folder / "train.py").write_text(START + LOOPS[loop] + END)
-    options = ("--auto", "--no-adascale", "--max-restarts=0", "--wait-for-nodes=2")
+    options = ("--auto", "--no-adascale", "--max-restarts=0", "--wait-for-nodes=2", *["--ranks=2"] * (loop == "ranks"))
     first = nodes.start("a", *options, script=[str(script)])
     second = nodes.start("b", *options, script=[str(script)], seeds=[(await first.up()).self_member.address])
     for node in (first, second):
@@ -100,6 +115,6 @@ async def test_a_model_that_counts_its_calls_gets_every_batch_on_both_nodes(node
     rows = collections.Counter(row for batch in results[0]["batches"] for row in batch)
     assert rows == dict.fromkeys(range(SIZE), EPOCHS)
     assert [result["calls"] for result in results] == [EPOCHS * SIZE // BATCH] * 2
-    trained = {tuple(batch) for result in results for batch in result["trained"]}
-    assert len(trained) > 0.8 * EPOCHS * SIZE // BATCH
+    trained = collections.Counter(row for result in results for batch in result["trained"] for row in batch)
+    assert (trained & rows).total() > 0.8 * EPOCHS * SIZE
     assert min(len(result["trained"]) for result in results) < 0.7 * EPOCHS * SIZE // BATCH

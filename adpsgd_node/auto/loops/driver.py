@@ -437,7 +437,7 @@ class PlainDriver(EpochDriver):
             return False
         holds = self._vote.holds(file, line, SCRIPT.exit_cause)
         if self._net is not None and not (holds or 0 < loop.run().target <= self._position.samples):
-            self._net.leaves(file, line)
+            self._net.leaves(file, line, SCRIPT.exit_cause)
         return holds
 
     def raises(self, key: str, error: BaseException | None) -> None:

@@ -11,6 +11,7 @@ import ast
 from adpsgd_node.auto.loops.stack import OpenLoop, Stack
 from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.source.frames import running_frames
+from adpsgd_node.source.patience import causes_of
 from adpsgd_node.source.repeated_values import reads_repeated_value
 from adpsgd_node.source.scope import Scope
 from adpsgd_node.source.syntax import Loop, is_variable, shown_place, walk
@@ -30,13 +31,16 @@ class SafetyNet:
         inner_frames = stack.frames[stack.frames.index(innermost.running) :]
         self._scopes: list[tuple[Scope, int]] = [(running.scope, running.line) for running in inner_frames]
 
-    def leaves(self, file: str, line: int) -> None:
-        """Note that the test in this line ends a loop. Raises `SystemExit` if repeating may have caused that."""
+    def leaves(self, file: str, line: int, part: int) -> None:
+        """Note that the test in this line ends a loop. Raises `SystemExit` if repeating may have caused that.
+
+        part: the part of the test that has ended the loop, if the test has several.
+        """
         scope = self._scopes[0][0]
         if file != scope.file or not self._way.has_repeated_values:
             return
         tests = (node for node in walk([self._loop]) if isinstance(node, ast.If | ast.While))
-        test = next((node.test for node in tests if node.lineno == line), None)
+        test = next((node for node in tests if node.lineno == line), None)
         running = next((one for one in running_frames() if one.scope is scope), None)
         if test is None or running is None or running.loops[-1] is not self._loop:
             return
@@ -44,7 +48,8 @@ class SafetyNet:
         def holds_tensor(variable: ast.expr) -> bool:
             return is_variable(variable) and bool(tensors_in(running.value(ast.unparse(variable))))
 
-        if reads_repeated_value(test, self._scopes, holds_tensor):
+        parts = causes_of(test)
+        if reads_repeated_value(parts[min(part, len(parts) - 1)], self._scopes, holds_tensor):
             self._way.change(Cause.EXIT, shown_place(file, line))
 
     def raises(self, key: str, error: BaseException | None) -> None:

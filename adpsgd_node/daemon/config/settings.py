@@ -482,6 +482,8 @@ class TrainerConfig:
         given = [key.replace("_", "-") for key in ("batches", "without_loader", "thaw") if getattr(self, key)]
         if given and not self.auto:
             raise SettingError("auto", False, f"true, because --{given[0]} is only for a script under --auto")
+        if self.compute_calls and self.repeat_calls:
+            raise SettingError("repeat_calls", True, "false, because --compute-calls asks for the opposite")
 
     @property
     def auto_options(self) -> AutoOptions:

@@ -154,7 +154,7 @@ def _left_out(before: Value, after: Value) -> Value:
 
 def _sampled(tensor: Tensor) -> Tensor:
     if type(tensor) is not Tensor or tensor.layout is not torch.strided or tensor.is_nested:
-        return torch.zeros(0)
+        return torch.zeros(0, device="cpu")
     # A step that shares no factor with the usual sizes reaches each place of a sequence.
     return tensor.detach().reshape(-1)[:: tensor.numel() // MAX_SAMPLED | 1].clone()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -81,7 +83,7 @@ class Value:
             if value.shape == content.shape:
                 value.data.copy_(content)  # `data` hides the write from the graphs that have saved the tensor
             else:
-                value.data = content.clone()
+                value.data = content.to(value.device, copy=True)
         elif isinstance(content, np.ndarray):
             value[...] = content
         elif isinstance(content, list):
@@ -124,10 +126,9 @@ class ObjectState:
         if id(thing) in self._seen or len(self._values) > MAX_VALUES:
             return
         self._seen.add(id(thing))
-        for holder, keys in _places_in(thing):
+        for holder, items in _places_in(thing):
             self._seen.add(id(holder))
-            for key in keys:
-                value = holder.cell_contents if isinstance(holder, CellType) else holder[key]
+            for key, value in items:
                 self._note(Value(holder, key, f"{name}.{key}", value), depth)
 
     def _note(self, found: Value, depth: int) -> None:
@@ -138,7 +139,9 @@ class ObjectState:
         if issubclass(kind, _NUMBERS) or value is None:
             return
         if issubclass(kind, Tensor):
-            found.content = value.detach().clone() if _is_plain(value, self._most_elements) else None
+            with contextlib.suppress(RuntimeError):  # a CUDA graph has reused the tensor's memory
+                # A device may have no room for a copy.
+                found.content = value.detach().to("cpu", copy=True) if _is_plain(value, self._most_elements) else None
         elif kind is np.ndarray:
             found.content = value.copy() if value.size <= self._most_elements and value.flags.writeable else None
         elif (generator := OwnGenerator.of(value)) is not None:
@@ -168,15 +171,15 @@ def _is_same(one: Any, other: Any) -> bool:
     return one is other
 
 
-def _places_in(thing: Any) -> Iterator[tuple[Any, list[Any]]]:
-    """Yield the containers that hold an object's values, each with its keys. No code of the script runs."""
+def _places_in(thing: Any) -> Iterator[tuple[Any, list[tuple[Any, Any]]]]:
+    """Yield the containers that hold an object's values, each with its items. No code of the script runs."""
     kind = type(thing)
     if issubclass(kind, dict):
-        if len(thing) <= MAX_ITEMS:
-            yield thing, list(thing)
+        if dict.__len__(thing) <= MAX_ITEMS:
+            yield thing, list(dict.items(thing))
     elif kind in (list, tuple):
         if len(thing) <= MAX_ITEMS:
-            yield thing, list(range(len(thing)))
+            yield thing, list(enumerate(thing))
     elif kind is partial:
         for part in (thing.func, thing.args, thing.keywords):
             yield from _places_in(part)
@@ -184,25 +187,30 @@ def _places_in(thing: Any) -> Iterator[tuple[Any, list[Any]]]:
         yield from _places_in(thing.__self__)
     elif kind is FunctionType:
         yield from _places_of_function(thing)
-    elif not str(kind.__module__).startswith("adpsgd_node.") and kind.__dictoffset__:
+    elif not str(kind.__module__).startswith("adpsgd_node."):
+        yield from _places_of_object(thing)
+
+
+def _places_of_object(thing: Any) -> Iterator[tuple[Any, list[tuple[Any, Any]]]]:
+    try:
         attributes = object.__getattribute__(thing, "__dict__")
-        if isinstance(thing, nn.Module):
-            yield attributes, [name for name in attributes if name not in _OF_EACH_MODULE]
-            yield thing._buffers, list(thing._buffers)
-        else:
-            yield attributes, list(attributes)
-        for name in ("forward", "__call__", "__getitem__"):
-            if type(method := getattr(kind, name, None)) is FunctionType:
-                yield from _places_of_function(method)
+    except AttributeError:
+        return
+    yield attributes, [item for item in list(attributes.items()) if item[0] not in _OF_EACH_MODULE]
+    if isinstance(buffers := attributes.get("_buffers"), dict):
+        yield buffers, list(buffers.items())
+    for name in ("forward", "__call__", "__getitem__"):
+        if type(method := inspect.getattr_static(type(thing), name, None)) is FunctionType:
+            yield from _places_of_function(method)
 
 
-def _places_of_function(function: Any) -> Iterator[tuple[Any, list[Any]]]:
+def _places_of_function(function: Any) -> Iterator[tuple[Any, list[tuple[Any, Any]]]]:
     """Yield the attributes, the global variables and the closure of one of the project's functions."""
-    code = function.__code__
+    code, variables = function.__code__, function.__globals__
     if is_installed(code.co_filename):
         return
-    yield vars(function), list(vars(function))
-    yield function.__globals__, [name for name in code.co_names if name in function.__globals__]
+    yield vars(function), list(vars(function).items())
+    yield variables, [(name, variables[name]) for name in code.co_names if name in variables]
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         if cell != CellType():  # else the variable is not set yet
-            yield cell, [name]
+            yield cell, [(name, cell.cell_contents)]

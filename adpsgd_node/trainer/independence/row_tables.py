@@ -6,6 +6,7 @@ A node that repeats iterations would fill in only its own rows.
 from __future__ import annotations
 
 import operator
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -62,7 +63,7 @@ class RowTables:
         kind = type(thing)
         if kind is list:
             return len(thing) in self._sizes
-        if issubclass(kind, dict):  # a dict by row fills up during the first epoch
+        if kind in (dict, defaultdict, OrderedDict):  # a dict by row fills up during the first epoch
             return not thing or isinstance(next(iter(thing)), int | np.integer)
         if kind is Tensor:
             if thing.layout is not torch.strided or thing.is_meta or thing.is_nested or thing.requires_grad:

@@ -176,6 +176,7 @@ NO_STATE = {
         "after": "with torch.no_grad(): score = net(inputs)[0].sum().item() if step % 7 == 0 else 0\n"
         "        if score: break"
     },
+    "an exit by the count in a test": {"after": "if step % 50 > 45 or loss.item() < 0: break"},
     "an exit by the clock": {"after": "now = time.monotonic()\n        if now and step % 50 > 45: break"},
 }
 
