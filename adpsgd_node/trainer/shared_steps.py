@@ -11,10 +11,12 @@ while its script keeps up with its peers'.
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 
 from adpsgd_node.core.assignment.lanes import LEAD_S, Lane, lanes_at
+from adpsgd_node.core.assignment.peer_heads import PeerHeads
 from adpsgd_node.core.assignment.step_lanes import lanes_of_step
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.errors import ConfigError
@@ -44,8 +46,9 @@ class SharedSteps:
         self._heard = 0
         self._peer_head = 0
         """The step at which a peer's script was in the latest report."""
-        self._heads: dict[int, int] = {}
-        """The same for each peer that has reported, by its index."""
+        self._heads = PeerHeads(self._lane.report, 0.0)
+        self._slowest, self._fastest = 0.0, math.inf
+        """What `_heads` has last returned."""
         self._has_lost_node = False
         self._began_at = self._report_at = time.monotonic()
 
@@ -103,27 +106,23 @@ class SharedSteps:
         is_in_last_round = 0 < run.target < loop.steps.samples_at(step - step % own.count + own.count + 1)
         if own.count == 1 or (is_in_last_round and not loop.stops_alone):
             return None
-        if is_behind:
+        most = self._samples_at(max(step, self._fastest) + own.count) if self._fastest < math.inf else math.inf
+        is_ahead = run.progress - run.unearned > most
+        if is_behind or is_ahead:  # other nodes have trained in this one's place
             return [False]
         lanes, _ = lanes_at(step, step, own.index, own.gifts)
         real = [lane in lanes for lane in lanes_of_step(loop.host.run_id, step, micro_batches, own.count)]
         self._taken += sum(real) / micro_batches
-        if self._lacks_steps(step):
+        # No script can go back to lost steps, so the nodes train as many iterations of other lanes.
+        if run.progress < self._samples_at(min(step, self._slowest) - own.count):
             return [True] * micro_batches
         # A script that lags would delay the run's end, and train at learning rates that the run has left.
         if loop.stops_alone and step >= self._peer_head:
             self._add_extra(real)
         return real
 
-    def _lacks_steps(self, step: int) -> bool:
-        """Return whether the run lacks steps that all scripts have passed, such as those of a script that restarts.
-
-        No script can go back to these, so the nodes train as many iterations of other lanes.
-        """
-        loop, count = self._loop, self._lane.report.count
-        if len(self._heads) < count - 1:
-            return False
-        return loop.steps.samples_at(max(0, min(step, *self._heads.values()) - count)) > loop.run().progress
+    def _samples_at(self, step: float) -> int:
+        return self._loop.steps.samples_at(max(0, int(step)))
 
     def _explain_shortfall(self) -> None:
         """Say why the run ends short of its target, if it does: no script can go back to an earlier iteration."""
@@ -148,9 +147,10 @@ class SharedSteps:
         place, header = loop.host.source.place() or ALONE, loop.host.header
         if not lane.holds(place.count, now):
             self._has_lost_node |= place.count < lane.report.count
-            if (place.index, place.count) != (lane.report.index, lane.report.count):
-                self._heads.clear()
+            is_new = (place.index, place.count) != (lane.report.index, lane.report.count)
             lane.place(place.index, place.count)
+            if is_new:
+                self._heads, self._slowest, self._fastest = PeerHeads(lane.report, now), 0.0, math.inf
         if now < self._report_at or not loop.stops_alone:
             return
         self._report_at = now + REPORT_INTERVAL_S
@@ -160,11 +160,11 @@ class SharedSteps:
             lane.read(step, self._taken, now)
         if (version := header.peer_lane.version) != self._heard and (peer := header.peer_lane.read()) is not None:
             self._heard, self._peer_head = version, peer.head
-            if peer.count == lane.report.count and peer.index != lane.report.index:
-                self._heads[peer.index] = peer.head
+            self._heads.hear(peer, now)
             lane.hear(peer, 0)
             if is_behind and now - self._began_at > LEAD_S:
                 lane.stand_aside(peer)
+        self._slowest, self._fastest = self._heads.slowest(now), self._heads.fastest()
         header.own_lane.write(lane.report)
 
 

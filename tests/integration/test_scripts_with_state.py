@@ -14,10 +14,11 @@ pytestmark = [pytest.mark.timeout(600)]
 SIZE, BATCH, EPOCHS = 400, 4, 2
 LIMIT_S = 400.0
 START = f"""
-import json, pathlib, time, torch
+import json, pathlib, subprocess, time, torch
 from torch.utils.data import DataLoader
 torch.manual_seed(0)
 batches, trained, here = [], [], pathlib.Path.cwd()
+add_batch = batches.append  # or else the node gives the second start the list of the first
 is_second_start = (here / "started").exists()
 
 class Layer(torch.nn.Linear):
@@ -33,11 +34,11 @@ def note(rows):
     trained.append(rows.tolist())
 
 def meet(rows):
-    batches.append(rows.tolist())
-    if len(batches) == 2:
+    add_batch(rows.tolist())
+    if not is_second_start:
         (here / "started").touch()
-    if is_second_start and len(batches) == 3:  # neither node may end the run before the other has joined it again
-        (here / "joined").touch()
+    elif len(trained) > 2 and not (here / "joined").exists():  # neither node may end the run before the other is back
+        subprocess.run(["touch", here / "joined"])
         while len(list(here.parent.glob("*/joined"))) < 2:
             time.sleep(0.01)
 

@@ -102,6 +102,18 @@ def test_a_node_takes_the_stretch_that_a_slower_one_gives_it(tmp_path: Path) -> 
     assert len(rows & set(range(50, 70))) == 10
 
 
+def test_a_node_trains_in_the_place_of_a_script_that_stands_still(tmp_path: Path) -> None:
+    source = f"""
+    from adpsgd_node.core.assignment import peer_heads
+    from adpsgd_node.trainer import shared_steps
+    shared_steps.REPORT_INTERVAL_S = peer_heads.LEAD_S = 0
+    bench.others = 0
+    for step in range({STEPS}):
+        train([step])
+    """
+    assert run_script(tmp_path, source).samples >= STEPS - 5
+
+
 def test_a_node_trains_all_iterations_once_the_other_is_gone(tmp_path: Path) -> None:
     source = SLICES + "\n    if step == 30: bench.set_nodes(1)"
     assert set(run_script(tmp_path, source).rows) >= set(range(35, STEPS - 1))
