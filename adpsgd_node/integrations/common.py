@@ -54,7 +54,7 @@ def follow_loader(node: Node, loader: Any, step_batches: int) -> None:
 
     step_batches: the batches in a step, which are several with gradient accumulation.
     """
-    # A loader that Lightning has built anew may have another length, but all epochs of a run have one size.
+    # A loader that Lightning has reloaded may have another length, but all epochs of a run have one size.
     shape = loop_of(node).passes.shape
     assigned = assign_loader(loader, loop_of(node), lenient=True, size=shape.size if shape else 0)
     loop_of(node).passes.expect(

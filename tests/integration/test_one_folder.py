@@ -24,6 +24,10 @@ table = open("table.csv", "w")
 if not os.path.exists("scores.csv"):
     with open("scores.csv", "a") as file:
         print("epoch", file=file)
+class StaysInPlace(int):
+    def __reduce__(self):  # this runs in the middle of a save, in which the other script may read the file
+        assert not self or os.path.exists("last.pt")
+        return str, ()
 model, history = build(0), []
 optimizer = sgd(model)
 for epoch in range({EPOCHS}):
@@ -33,8 +37,8 @@ for epoch in range({EPOCHS}):
             print("waits in process", os.getpid(), flush=True)
             while not os.path.exists(sys.argv[1] + ".go"):
                 time.sleep(0.02)
-    torch.save(model.state_dict(), "last.pt")
-    torch.load("last.pt")
+    torch.save({{**model.state_dict(), "check": StaysInPlace(epoch > 0 and os.path.exists("watch"))}}, "last.pt")
+    torch.load("last.pt", weights_only=False)
     history.append(epoch)
     pathlib.Path("history.new").write_text(json.dumps(history, indent=1))
     os.replace("history.new", "history.json")
@@ -98,10 +102,12 @@ async def test_the_other_script_goes_on_in_the_logs_when_their_writer_has_gone(n
 
 @pytest.mark.slow
 async def test_two_scripts_that_start_together_leave_each_entry_once(nodes: Nodes) -> None:
+    (nodes.folder / "watch").touch()
     a = await start(nodes, "a", "--wait-for-nodes=2")
     b = await start(nodes, "b", seed=a)
     await end_with_one_machines_files(nodes, a, b)
     assert not a.script_warnings() + b.script_warnings()
+    assert "AssertionError" not in a.text() + b.text()
 
 
 @pytest.mark.slow

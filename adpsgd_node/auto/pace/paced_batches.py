@@ -121,7 +121,8 @@ class PacedBatches(Batches):
             self._correct_length(this)
         if this.has_ended or self._is_complete(this):
             self._end(drawing, this)
-        if this is not cadence.current and cadence.reads_on and (self._copies.has_batch or not ITERATIONS.repeats):
+        can_be_dry = self._copies.has_batch or not ITERATIONS.repeats
+        if this is not cadence.current and cadence.reads_on and can_be_dry:
             cadence.go_on_with(this)
         if cadence.batches_to_leave:
             return self._left_batch(drawing, this)

@@ -432,7 +432,7 @@ class TrainerConfig:
     """Share only the backward passes: each node loads every batch, and computes every forward pass. This is for a
     script with state that the node cannot see. The run keeps this way."""
     repeat_calls: bool = False
-    """Let dry iterations repeat the last real one, even if the script seems to keep state from batch to batch."""
+    """Repeat the last real iteration in dry ones, even if the script seems to keep state from batch to batch."""
     thaw: bool = False
     """With `--auto`: average frozen parameters from the start, so that the script can unfreeze and train them later, as
     `join(..., thaw=True)` does."""

@@ -83,9 +83,11 @@ class FileWatch:
         target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
         content = given[0] if given else named
         self._report(lambda: self._announce_save(content))
-        with contextlib.ExitStack() as call:
-            self._report(lambda: self._change(call, _real_path(target), Change.OVERWRITE))
-            if draft := self._share(lambda shared: call.enter_context(shared.saving(_real_path(target)))):
+        with contextlib.ExitStack() as call, contextlib.ExitStack() as saving:
+            draft = self._share(lambda shared: saving.enter_context(shared.saving(_real_path(target))))
+            # A draft only replaces the name, so the earlier file can stay in place for the other scripts to read.
+            self._report(lambda: self._change(call, _real_path(target), Change.UNLINK if draft else Change.OVERWRITE))
+            if draft:
                 name = "f" if "f" in named else "filename"
                 given, named = ((content, draft, *given[2:]), named) if given[1:] else (given, named | {name: draft})
             result = save(*given, **named)
