@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import json
+import subprocess
+import sys
 
 import pytest
 
@@ -119,3 +122,49 @@ async def test_a_model_that_counts_its_calls_gets_every_batch_on_both_nodes(node
     trained = collections.Counter(row for result in results for batch in result["trained"] for row in batch)
     assert (trained & rows).total() > 0.8 * EPOCHS * SIZE
     assert min(len(result["trained"]) for result in results) < 0.7 * EPOCHS * SIZE // BATCH
+
+
+RESTARTED = """
+import os, pathlib, time, torch
+from torch.utils.data import DataLoader
+torch.manual_seed(0)
+
+class Layer(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        self.calls, self.state = 0, torch.zeros(4)
+    def forward(self, rows):
+        self.calls, self.state = self.calls + 1, 0.99 * self.state + rows
+        return super().forward(self.state[:, None] / 1000).square().mean()
+
+class Counting:
+    count = 0
+    def __call__(self, rows):
+        self.count += 1
+        return torch.tensor(rows) + self.count
+
+layer, noted = Layer(), torch.zeros(40)
+loader = DataLoader(range(40), 4, collate_fn=Counting())
+optimizer = torch.optim.SGD(layer.parameters(), lr=0.01)
+for epoch in range(5):
+    for index, rows in enumerate(loader):
+        layer(rows).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        noted[4 * index : 4 * index + 4] += layer.state
+        if (epoch, index) == (3, 5) and "ADPSGD_TRAINER_FD" in os.environ and not os.path.exists("crashed"):
+            os.system("touch crashed")
+            os._exit(1)
+print("state", layer.calls, loader.collate_fn.count, layer.state.tolist(), noted.sum().item())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--compute-calls",)], ids=["found at the restart", "known"])
+async def test_a_restarted_script_gets_the_state_of_plain_python(nodes: Nodes, options: tuple[str, ...]) -> None:
+    (script := nodes.folder / "train.py").write_text(RESTARTED)
+    node = nodes.start("a", "--auto", *options, script=[str(script)])
+    plain = await asyncio.to_thread(subprocess.check_output, [sys.executable, script], text=True)
+    assert await node.ended() == 0, node.text()
+    assert plain.strip() in node.text(), node.text()
+    assert "skips epochs 0 to 2 (counted from 0), which" in node.text(), node.text()

@@ -109,11 +109,10 @@ class PlainDriver(EpochDriver):
         self._training_readings = [reading] if reading else []
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
-        elif loop.way.is_backward_only:
-            loop.check.restart.plan(range(0), "it may keep state from batch to batch")
         elif loop.host.script_folder:
             self._leaving = EpochLeaving(loop, self.planner, self._left_epoch, self._has_had_all_batches)
-            self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
+            if not loop.way.is_backward_only:  # the steps that a script leaves have no true batches
+                self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
         SCRIPT.driver, SCRIPT.recorded = self, {}
         has_resumed_here = restored.is_at_save and restored.by_script
         if not self._has_loader and not has_resumed_here and (loop.has_donor or loop.run().progress):
@@ -503,11 +502,11 @@ class PlainDriver(EpochDriver):
             known = self._training_readings
             self.pass_is_elsewhere = bool(known) and self._latest_reading not in known
             ITERATIONS.only_looks = this.is_elsewhere = self.pass_is_elsewhere
-        if self._leaving is not None and self._rounds is not None and self.in_trainer():
+        if self._leaving is not None and self.in_trainer():
             reading = self._latest_reading
-            if not self._rounds.is_over_steps(reading):
+            if self._rounds is None or not self._rounds.is_over_steps(reading):
                 self._leaving.first_batch(this, at_join=at_join, is_elsewhere=self.pass_is_elsewhere)
-            if not self.pass_is_elsewhere:
+            if self._rounds is not None and not self.pass_is_elsewhere:
                 self._rounds.begin(this, reading, at_join=at_join)
         has_begun = self._position.steps or self._has_left_epochs
         if this.after_end and this.shape is not None and not (has_begun or loop.is_leaving):
@@ -517,9 +516,10 @@ class PlainDriver(EpochDriver):
             )
 
     def pass_ended(self) -> None:
-        if self._leaving is not None and self._rounds is not None and self.in_trainer():
+        if self._leaving is not None and self.in_trainer():
             self._leaving.pass_ended()
-            self._rounds.pass_ended()
+            if self._rounds is not None:
+                self._rounds.pass_ended()
 
     def _has_had_all_batches(self) -> bool:
         this = self.cadence.current if isinstance(self.cadence, BatchCadence) else None

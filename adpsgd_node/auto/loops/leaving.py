@@ -74,7 +74,9 @@ class EpochLeaving:
         if self._is_open and last is not None and (last.number == this.epoch or is_elsewhere):
             return
         self._end_epoch(_NO_EPOCH_LOOP)
-        experiment = digest(loop.restored.edits, this.shape.size, this.shape.length, loop.rank.count)
+        # An epoch with repeated iterations has recorded a wrong state for a script that depends on it.
+        way = ["backward only"] if loop.way.is_backward_only else []
+        experiment = digest(loop.restored.edits, this.shape.size, this.shape.length, loop.rank.count, *way)
         epoch = self._epoch = Epoch(number=this.epoch, experiment=experiment, at_join=at_join)
         epoch.least_progress, epoch.obstacle = (this.epoch + 1) * this.shape.size, self._find_loop(stack := Stack())
         if last is None:
