@@ -167,4 +167,4 @@ async def test_a_restarted_script_gets_the_state_of_plain_python(nodes: Nodes, o
     plain = await asyncio.to_thread(subprocess.check_output, [sys.executable, script], text=True)
     assert await node.ended() == 0, node.text()
     assert plain.strip() in node.text(), node.text()
-    assert "skips epochs 0 to 2 (counted from 0), which" in node.text(), node.text()
+    assert ("It replays their other work" in node.text()) == (not options), node.text()

@@ -21,7 +21,7 @@ from adpsgd_node.resume.epochs import content
 from adpsgd_node.resume.epochs.record import Epoch, EpochRecord
 from adpsgd_node.resume.epochs.setup import Finder, Reach, Setup
 from adpsgd_node.resume.epochs.trained_epochs import EpochHost, TrainedEpochs
-from adpsgd_node.resume.script_memory import Destination
+from adpsgd_node.resume.script_memory import EDITED, Destination
 from adpsgd_node.source.syntax import SOURCES
 from adpsgd_node.trainer.loop import Loop
 
@@ -163,6 +163,8 @@ class EpochLeaving:
         plans = [record.leavable(first, loop.run().progress, batches) for record in (own, *others)]
         if plans[0][0] and (obstacle := first.obstacle or loop.memory.why_replay()):
             plans = [(range(0), obstacle)]
+        if loop.way.is_backward_only and plans[0][1] == EDITED:
+            plans = [(range(0), f"{EDITED}, or these epochs have had repeated iterations")]
         start = loop.decide(lambda: max(epochs.start for epochs, _ in plans))
         self._to_leave = range(start, loop.decide(lambda: min(epochs.stop for epochs, _ in plans)))
         # In a finished run, the node detaches after the first replayed epoch.
