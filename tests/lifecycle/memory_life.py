@@ -241,8 +241,8 @@ class _Supervisor:
     def mark_stepped(self) -> None:
         """Its script fails by signals alone, which may pass."""
 
-    async def run(self, progress: Callable[[], int]) -> Exited | None:
-        del progress
+    async def run(self, progress: Callable[[], int], wants_restart: object = None) -> Exited | None:
+        del progress, wants_restart
         restarts, attempt, exited = 0, 0, None
         while not self._stopping.is_set():
             attempt += 1

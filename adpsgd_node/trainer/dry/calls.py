@@ -120,6 +120,8 @@ class Calls:
         """The nodes of the scalars that a model has returned, until a backward pass shows whether one is a loss."""
         self.remembers = False
         """Whether there is anything to forget."""
+        self.usual: set[Site] = set()
+        """The calls that each of the last two steps has made."""
         self.undoes_buffers = True
         """Whether a call that a dry iteration computes must leave the buffers as they are."""
         self.budget = Budget()
@@ -138,7 +140,6 @@ class Calls:
         self._deferred_calls = 0
         self._of_step: set[Site] = set()
         self._of_last_step: set[Site] = set()
-        self._usual: set[Site] = set()
         self._copied: set[Site] = set()
         """The calls whose large tensors the script changes in place."""
         self._collective: set[Site] = set()
@@ -150,7 +151,7 @@ class Calls:
         self._deferred_calls = 0
 
     def step_ended(self) -> None:
-        self._usual = self._of_step & self._of_last_step
+        self.usual = self._of_step & self._of_last_step
         self._of_last_step, self._of_step = self._of_step, set()
 
     def forget(self) -> None:
@@ -170,18 +171,15 @@ class Calls:
     def real(self, site: Site, call: Call, *, remembers: bool) -> Any:
         """Compute a call of a real iteration."""
         self._of_step.add(site)
-        if not (remembers and site in self._usual):
+        if not (remembers and site in self.usual):
             return call.function(*call.given, **call.named)
         count = self._counts[site] = self._counts.get(site, 0) + 1
         return self._record((site, count), call, has_backward=True)
 
-    def is_usual(self, site: Site) -> bool:
-        return site in self._usual
-
     def dry(self, site: Site, call: Call, *, repeats: bool) -> Any:
         """Repeat a call of a dry iteration, or else compute it. repeats: False if only backward passes are shared."""
         self._of_step.add(site)
-        if site not in self._usual:
+        if site not in self.usual:
             # Without gradients, the script may be validating, or computing BatchNorm's statistics on purpose.
             self.has_unusual_call |= torch.is_grad_enabled()
             self.has_activations |= self.has_unusual_call

@@ -277,7 +277,7 @@ class Iterations:
         is_evaluation = call.module is not None and not (has_gradients and call.module.training)
         if is_evaluation:
             self.evaluations += 1
-            self.has_validated |= not self.calls.is_usual(site)
+            self.has_validated |= site not in self.calls.usual
         may_be_use = (self.awaits_call or self.only_looks) and self.tells_calls
         if has_gradients and call.module is not None:
             if self.awaits_call:
