@@ -226,7 +226,7 @@ class PlainLoop:
         assert self._driver is not None, "a plain loop has joined"
         copies = self._copies.setdefault(loader, BatchCopies())
         kind = TrueBatches if self._driver.loop.way.is_backward_only else PacedBatches
-        batches = kind(self._assigned(loader, iterate), self._cadence, self._driver.planner, copies)
+        batches = kind(self._assigned(loader, iterate), self._cadence, self._driver.scheduler, copies)
         self._paced_passes[batches] = iterate
         return batches
 
@@ -316,7 +316,7 @@ class PlainLoop:
             loop.way.note_loader(loader, index_sampler(loader))
         driver = PlainDriver(loop, has_loader=loader is not None, on_loop_end=training.loop_ended)
         self._driver = loop.drive_by(driver)
-        training.is_in_loop, training.steps = driver.is_in_loop, lambda: driver.planner.position.steps
+        training.is_in_loop, training.steps = driver.is_in_loop, lambda: driver.scheduler.position.steps
         before_load(self._node, lambda: self._report(self._loss.read()))
         READERS.joined(loop, has_loader=loader is not None, is_first=is_first)
         self._parts.joined()

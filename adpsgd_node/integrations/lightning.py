@@ -8,7 +8,7 @@ steps its schedulers as it does there. The steps that other nodes train are *dry
 | `lightning_pace`     | plans each iteration, catches up with the run, and ends the epochs' passes        |
 | `lightning_batches`  | gives the data fetcher this node's batches, and copies                            |
 | `lightning_progress` | reads and moves Lightning's counters                                              |
-| `lightning_division` | chooses this node's part of a step's micro-batches                                |
+| `lightning_division` | finds out whether the nodes may divide its steps                                  |
 | `lightning_ddp`      | lets dry iterations go past `DistributedDataParallel`                             |
 | `lightning_length`   | finds the training's end, and fits limits and schedules to a run of another length |
 | `lightning_replay`   | leaves out the validations, checkpoints and logs of steps that are over           |

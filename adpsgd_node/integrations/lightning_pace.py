@@ -18,7 +18,7 @@ from typing import Any
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.integrations.lightning_batches import FitBatches
 from adpsgd_node.integrations.lightning_ddp import open_wrapper
-from adpsgd_node.integrations.lightning_division import divide_fit
+from adpsgd_node.integrations.lightning_division import offer_division
 from adpsgd_node.integrations.lightning_length import RunLength
 from adpsgd_node.integrations.lightning_memory import FitMemory
 from adpsgd_node.integrations.lightning_package import package_of
@@ -26,6 +26,7 @@ from adpsgd_node.integrations.lightning_replay import Replay
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.iteration_scheduler import Plan
 from adpsgd_node.trainer.loader import NO_BATCH
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -35,19 +36,16 @@ from adpsgd_node.trainer.rate.override import give_back_type, override, plain_ty
 class _Step:
     """The plan of one step."""
 
-    turn: Turn = Turn.REAL
+    plan: Plan = Plan(Turn.REAL)
     count: int = 0
     """The count before the step."""
     first: int = 0
     end: float = 0
     """The index of its first batch, and that after its last; infinite if the module decides when it steps."""
-    real: float = math.inf
-    """The real micro-batches that it has left."""
-    weight: float = 1.0
     rounds: int = -1
     """The rounds of optimizer steps before it."""
     is_taken_back: bool = False
-    """Whether it has ended, but does not count, as the run has not come as far. It is then made again."""
+    """Whether it has ended, but does not count, and is made again; see `PacedCount.makes_further_steps`."""
 
 
 class FitPace:
@@ -69,9 +67,10 @@ class FitPace:
         self._progress, self._paced = length.progress, length.paced
         fetcher = package_of(trainer).loops.fetchers._DataLoaderIterDataFetcher
         self._fetches_itself = isinstance(trainer.fit_loop._data_fetcher, fetcher)
-        self._divided = divide_fit(trainer, loop, fetches_itself=self._fetches_itself)
+        offer_division(trainer, loop, fetches_itself=self._fetches_itself)
         self._step = _Step()
-        self._is_dry = False
+        self._weight = 1.0
+        """The weight of the present iteration; 0 if it is dry."""
         self._checked_batches = -1
         """The total of batches at the latest validation, which a step that is made again must not repeat."""
         # These are positions in samples, as the size of a step may change.
@@ -137,7 +136,7 @@ class FitPace:
             return batch
         if not self._fetches_itself:
             self._plan_batch()
-        was_dry = self._is_dry
+        was_dry = not self._weight
         if self._loop.way.is_backward_only:
             if (batch := self.batches.real(remembers=False)) is NO_BATCH:
                 raise StopIteration
@@ -146,10 +145,10 @@ class FitPace:
         elif (batch := NO_BATCH if was_dry else self.batches.real(remembers=self._paced.remembers)) is NO_BATCH:
             if not was_dry and (not self.batches.can_copy or (self._ends_with_stream(0) and self._is_alone())):
                 raise StopIteration
-            batch, self._is_dry = self.batches.copy(), True
+            batch, self._weight = self.batches.copy(), 0.0
         if self._progress.length == math.inf and self._ends_with_stream(1):
             self._trainer.fit_loop._data_fetcher.done = True
-        if not self._fetches_itself or self._is_dry != was_dry:
+        if not self._fetches_itself or not (self._weight or was_dry):
             self._begin_iteration()
         return batch
 
@@ -164,7 +163,7 @@ class FitPace:
         return self._loop.nodes() == 1 or self._progress.length == math.inf
 
     def _plan_batch(self) -> None:
-        """Move the index to the next batch that this node has, and decide whether its iteration is dry."""
+        """Decide whether the next iteration is dry."""
         _pause()
         progress = self._progress
         progress.update()
@@ -174,17 +173,7 @@ class FitPace:
             self._loop.between_batches()
             self._catch_up()
             self._step = self._plan_step()
-        step = self._step
-        if step.turn is Turn.DRY or step.real == math.inf:
-            self._is_dry = step.turn is Turn.DRY
-            return
-        if progress.index > step.first:  # an index at which the Trainer validates is never left out
-            others = step.end - progress.index - step.real
-            progress.move_batches(int(min(others, progress.batches_to_validation - 1)))
-        # The last index is always real, as the ranks exchange their gradients there.
-        is_real = step.end - progress.index <= step.real or (progress.index == step.first and step.real > 1)
-        step.real -= is_real
-        self._is_dry = not is_real
+        self._weight = self._step.plan.weight(progress.index - self._step.first)
 
     def _begins_step(self) -> bool:
         step, index = self._step, self._progress.index
@@ -230,22 +219,18 @@ class FitPace:
         self._note_step_start()
 
     def _plan_step(self) -> _Step:
-        progress, batches = self._progress, self.batches
-        end = progress.epoch_end if self._has_whole_epochs else 0
-        turn = self._paced.begin_step(progress.count, end=end, can_repeat=batches.can_repeat)
-        step = _Step(turn=turn, count=progress.count, first=progress.index, end=math.inf, rounds=self._rounds())
-        if not progress.is_automatic:
-            return step
-        whole = int(self._trainer.accumulate_grad_batches)
-        step.end = min(progress.length, step.first - step.first % whole + whole)
-        if turn is not Turn.REAL or self._divided is None or not batches.left:
-            return step
-        part = self._divided.next_part()
-        # Steps that were made again may have used up the pass. Without a copy, the first index must be real, too.
-        least = 1 if batches.can_copy else 2
-        step.real = min(max(part, least), step.end - step.first, batches.left)
-        step.weight = whole / part
-        return step
+        progress, batches, division = self._progress, self.batches, self._loop.division
+        first, whole = progress.index, int(self._trainer.accumulate_grad_batches)
+        if division.whole not in (0, whole):
+            division.decline("the script changes accumulate_grad_batches while it trains")
+        end = min(progress.length, first - first % whole + whole) if progress.is_automatic else math.inf
+        plan = self._paced.begin_step(
+            progress.count,
+            end=progress.epoch_end if self._has_whole_epochs else 0,
+            can_repeat=batches.can_repeat,
+            micro_batches=int(end - first) if progress.is_automatic and batches.can_copy else 0,
+        )
+        return _Step(plan=plan, count=progress.count, first=first, end=end, rounds=self._rounds())
 
     @property
     def _has_whole_epochs(self) -> bool:
@@ -254,13 +239,9 @@ class FitPace:
         return shape is not None and self._progress.length == shape.length
 
     def _begin_iteration(self) -> None:
-        step = self._step
-        self._paced.begin_iteration(step.count, is_dry=self._is_dry, is_divided=step.weight != 1)
-        if self._is_dry:
-            return
-        ITERATIONS.expect_backward(step.weight)
-        if self._divided is not None:
-            self._divided.check.before_micro_batch()
+        self._paced.begin_iteration(self._weight)
+        if self._weight:
+            ITERATIONS.expect_backward()
 
     # After an iteration
 
@@ -277,7 +258,7 @@ class FitPace:
         progress.update()
         has_samples = self.batches.left > 0 and not self.batches.has_ended
         is_usual = progress.is_automatic and not self._fetches_itself and self._rounds() != step.rounds
-        if is_usual and has_samples and not self._paced.end_step(progress.count, is_divided=step.weight != 1):
+        if is_usual and has_samples and not self._paced.end_step(progress.count):
             step.is_taken_back = True
             progress.take_back_step(progress.index - step.first)
             return

@@ -1,7 +1,8 @@
 """Make a Trainer's count of steps follow the run, so that the count takes every value that it takes on one machine.
 
-The steps that other nodes train are dry. A divided step is only a part of one machine's step, so it counts only if the
-run has come as far. The count is of steps of this node's own batch, also if the run's reference batch is another.
+The steps and micro-batches that other nodes train are dry, as in a plain loop. The count is of steps of this node's own
+batch, also if the run's reference batch is another. The samples of a batch above that one count less, so a Trainer with
+such a batch makes further steps, which its count leaves out.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from adpsgd_node.integrations.common import ScriptLimit
 from adpsgd_node.trainer.data.whole_drawing import WholeDrawing
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.iteration_scheduler import IterationScheduler, Plan
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.pacer import Pacer
-from adpsgd_node.trainer.shared_steps import SharedSteps
+from adpsgd_node.trainer.weighted_backward import UNWEIGHTED
 
 
 class PacedCount:
@@ -28,8 +29,8 @@ class PacedCount:
         """Steps by which the count is ahead of the run's, as after a checkpoint of another run, or a larger batch."""
         self._loop = loop
         self.limit = limit
-        self._pacer = Pacer(loop)
-        self._shared = SharedSteps(loop)
+        self._scheduler = IterationScheduler(loop, scale=1.0)
+        self._plan = Plan(Turn.REAL)
         self._drawing: WholeDrawing | None = None
         self._uncounted = 0
         """If only backward passes are shared: the samples of the present step that its pass has not counted yet."""
@@ -64,14 +65,14 @@ class PacedCount:
 
         A Trainer that catches up evaluates from there on, and gets these models. Only rank 0 knows that count.
         """
-        uses = self._pacer.uses
+        uses = self._scheduler.uses
         position = 0 if uses is None else uses.first_unseen(self.position(count))
         return self.head_start + self._loop.steps.steps_at(position, 1.0) - 1 if position else None
 
     def step_counted(self) -> None:
         """Note that the count has risen, before the Trainer's callbacks see it."""
-        if self._pacer.uses is not None and not self._loop.steps.detached:
-            self._pacer.uses.after_step()
+        if self._scheduler.uses is not None and not self._loop.steps.detached:
+            self._scheduler.uses.after_step()
 
     def is_over(self, count: int) -> bool:
         """Return whether the Trainer is at its last count, or level with a run that has ended before its target."""
@@ -86,40 +87,42 @@ class PacedCount:
 
     # Steps
 
-    def begin_step(self, count: int, *, end: int = 0, can_repeat: bool = True) -> Turn:
-        """Decide whether the step after `count` steps is dry. Otherwise prepare the node for the step's batches.
+    def begin_step(self, count: int, *, end: int, can_repeat: bool, micro_batches: int) -> Plan:
+        """Plan the step after `count` steps, and prepare the node for the step's batches.
 
         end: the count at the end of the present epoch; 0 if there is none.
         can_repeat: whether the step may be dry. An epoch's first step must not, as it begins the epoch's pass.
+        micro_batches: those of this step, which may be short; 0 if the step must not be divided.
         """
-        loop = self._loop
-        turn = self._pacer.turn(self.position(count), end=end and self.position(end), can_repeat=can_repeat)
+        loop, position = self._loop, self.position(count)
+        if UNWEIGHTED and loop.division.whole:
+            loop.division.decline(UNWEIGHTED.pop())
+        plan = self._plan = self._scheduler.plan_step(
+            max(0, count - self.head_start),
+            position,
+            end=end and self.position(end),
+            can_repeat=can_repeat,
+            may_divide=micro_batches == loop.division.whole,
+        )
+        self._scheduler.begin_step(plan)
         if loop.way.is_backward_only:
-            self._uncounted = self.position(count + 1) - self.position(count)
-            real = self._shared.choose(max(0, count - self.head_start), self.position(count), may_divide=False)
-            if real is not None:
-                turn = Turn.REAL if real[0] else Turn.DRY if can_repeat else Turn.IDLE
-        if turn is Turn.IDLE:
-            loop.skip_step(catching_up=not loop.steps.made)
-        return turn
+            real_share = sum(map(bool, plan.weights)) / len(plan.weights) if plan.weights else 1
+            self._uncounted = round(real_share * (self.position(count + 1) - position))
+        elif self.makes_further_steps:
+            loop.steps.least = 0
+        return plan
 
-    def begin_iteration(self, count: int, *, is_dry: bool, is_divided: bool = False) -> None:
-        """Begin a micro-batch of the step after `count` steps."""
-        steps = self._loop.steps
-        if is_dry:
+    def begin_iteration(self, weight: float) -> None:
+        """Begin a micro-batch of the present step. Its weight is 0 if it is dry."""
+        if not weight:
             self._loop.between_batches()
-        elif self._loop.way.is_backward_only:
-            self._shared.limit_extra_samples()
-        else:
-            # A whole step always counts, so extra samples must not leave the run behind its end.
-            steps.least = 0 if is_divided or steps.least_weight < 1 else self.position(count + 1)
         if ITERATIONS.is_on:
-            ITERATIONS.begin(0.0 if is_dry else 1.0, remembers=self._pacer.remembers)
+            self._scheduler.begin_iteration(self._plan, weight)
 
     def count_true_batch(self) -> None:
         """Count the loaded batch of a real iteration, if only backward passes are shared.
 
-        A step's first batch stands for all its samples.
+        A step's first real batch stands for all its samples.
         """
         if isinstance(drawing := self._loop.latest_drawing, WholeDrawing):
             if self._drawing not in (None, drawing):
@@ -129,20 +132,22 @@ class PacedCount:
 
     @property
     def remembers(self) -> bool:
-        """Whether a dry step may follow the present one, which must then keep its batch."""
-        return self._pacer.remembers
+        """Whether a dry iteration may follow the present one, which must then keep its batch."""
+        return self._scheduler.remembers or bool(self._plan.weights)
 
-    def end_step(self, count: int, *, is_divided: bool) -> bool:
+    @property
+    def makes_further_steps(self) -> bool:
+        """Whether this node's samples count less, as its batch is above the reference. A pass is then no epoch."""
+        return self._loop.steps.least_weight < 1
+
+    def end_step(self, count: int) -> bool:
         """End a step before the script's callbacks see it. Return whether it counts, so that `count` is reached."""
         if ITERATIONS.is_on:  # or else a callback has detached the node
             ITERATIONS.pause()
-        loop, steps, run = self._loop, self._loop.steps, self._loop.run()
-        if steps.no_op or run.ended or loop.way.is_backward_only:
+        loop = self._loop
+        if not self.makes_further_steps or loop.steps.no_op or (run := loop.run()).ended:
             return True
         position, size = self.position(count), loop.epoch_samples
-        if not is_divided and steps.least_weight == 1:
-            # The node would not get the samples that the run still lacks, once its Trainer has ended.
-            return loop.passes.shape is None or not run.progress < run.target <= position
         # The step that the run is in may count already, unless it would end an epoch or the training.
         is_last = 0 < run.target <= position or (size > 0 and not position % size)
         return count <= self.run_count() + (not is_last)

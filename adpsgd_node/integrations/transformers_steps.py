@@ -1,6 +1,6 @@
 """Let a Trainer of Transformers make all steps of one machine. Those that other nodes train are dry.
 
-A dry step gets copies of the last real micro-batch, and adds the last real loss to the logs. The loader's pass has only
+A dry micro-batch is a copy of the last real one, and a dry step logs the last real loss. The loader's pass has only
 this node's batches, so an epoch ends by `global_step`. A restarted or late Trainer *passes* the steps before the run's
 present one: only its callbacks and its scheduler hear of these, and it neither logs nor evaluates nor saves.
 """
@@ -8,30 +8,38 @@ present one: only its callbacks and its scheduler hear of these, and it neither 
 from __future__ import annotations
 
 import functools
+import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
+import torch
 from transformers.trainer import Trainer
 
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.paced_count import PacedCount
-from adpsgd_node.integrations.transformers_division import counts_own_calls, divide_trainer, methods_of_step
+from adpsgd_node.integrations.transformers_division import counts_own_calls, methods_of_step, offer_division
 from adpsgd_node.integrations.transformers_totals import StepTotals
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies
+from adpsgd_node.trainer.iteration_scheduler import Plan
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.rate.schedule import catch_up
 
 _OF_TRAINER = ("_run_epoch", "get_batch_samples", "training_step", "_maybe_log_save_evaluate")
-_REPEATED = ("floating_point_ops", "_clip_grad_norm", "_get_grad_norm")
+_OF_MICRO_BATCH = "floating_point_ops"
+_REPEATED = (_OF_MICRO_BATCH, "_clip_grad_norm", "_get_grad_norm")
 """Methods that walk through all modules, which would take half of a dry step. There they return their last result."""
 _OF_HANDLER = ("on_epoch_begin", "on_step_begin", "on_step_end")
 _ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which a Trainer averages its loss. Early versions lack the second."""
+
+Fetch = Callable[[Iterator[Any], int], tuple[list[Any], Any]]
+"""Calls the Trainer's own `get_batch_samples` for so many micro-batches of an iterator."""
 
 
 class StepListener(Protocol):
@@ -68,13 +76,17 @@ class PacedTrainer:
         self._omits_training_step = _cannot_repeat_step(trainer, loop)
         if self._omits_training_step:
             loop.way.keep_repeating()
-        self._division = divide_trainer(trainer, loop)
+        offer_division(trainer, loop)
         self._copies = BatchCopies()
         self._totals = StepTotals(trainer)
         self._items: Any = None
         """The tokens by which the model has divided the loss of the last real step."""
         self._loss: Any = 0.0
         """The loss of the last real step, as far as it is computed."""
+        self._weights = deque[float]()
+        """The weights of the micro-batches that the present step has left; 0 for a dry one."""
+        self._is_dry = False
+        """Whether the present micro-batch is dry."""
         self._dry_batches = 0
         """The micro-batches of the present step if it is dry; else 0."""
         self._counted_loss: Any = None
@@ -101,8 +113,6 @@ class PacedTrainer:
 
     def close(self) -> None:
         """Give the Trainer its own methods back."""
-        if self._division is not None:
-            self._division.restore_number()
         for thing, methods in self._of_instances:
             give_back_type(thing)
             vars(thing).update(methods)
@@ -128,8 +138,7 @@ class PacedTrainer:
     @property
     def _epoch_end(self) -> int:
         """The count at which the present epoch ends; 0 if the loader's end decides that."""
-        # If the samples of a large batch count less, a pass is less than an epoch.
-        is_by_count = self._epoch_steps > 0 and self._loop.steps.least_weight == 1
+        is_by_count = self._epoch_steps > 0 and not self._paced.makes_further_steps
         return (self._epoch_began or 0) + self._epoch_steps if is_by_count else 0
 
     def _on_epoch_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
@@ -139,8 +148,6 @@ class PacedTrainer:
             self.epoch, self._epoch_began = self.epoch + 1, state.global_step
             control = self._own["on_epoch_begin"](args, state, control, **named)
         self._has_epoch_begun_pass = False
-        if self._division is not None:
-            self._division.epoch_began()
         return control
 
     def _begin_first_epoch(self, args: Any, state: Any, control: Any) -> Any:
@@ -185,79 +192,97 @@ class PacedTrainer:
     def _run_epoch(self, *given: Any, **named: Any) -> Any:
         if self._has_passed_epochs and "epoch" in named:
             named["epoch"] = self.epoch
-        if self._division is None:
-            return self._own["_run_epoch"](*given, **named)
-        with self._division.running_epoch(named):
-            return self._own["_run_epoch"](*given, **named)
+        return self._own["_run_epoch"](*given, **named)
 
     # Steps
 
     def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *given: Any, **named: Any) -> Any:
+        def fetch(source: Iterator[Any], count: int) -> Any:
+            return self._own["get_batch_samples"](source, count, *given, **named)
+
         self._asks_for_batches = True
         self._totals.begin_step()
-        division, end = self._division, self._epoch_end
-        is_backward_only = self._loop.way.is_backward_only
-        can_repeat = self._has_epoch_begun_pass and (self._copies.has_batch or is_backward_only)
-        turn = self._paced.begin_step(self._trainer.state.global_step, end=end, can_repeat=can_repeat)
-        self._has_epoch_begun_pass = True
-        if is_backward_only:
-            samples, items = self._own["get_batch_samples"](batches, own_count, *given, **named)
-            self._loss, self._dry_batches = 0.0, len(samples) * (turn is Turn.DRY)
+        loop, end = self._loop, self._epoch_end
+        if loop.division.whole not in (0, self._trainer.args.gradient_accumulation_steps):
+            loop.division.decline("the script changes gradient_accumulation_steps while it trains")
+        can_be_dry = self._copies.has_batch or loop.way.is_backward_only
+        can_repeat, self._has_epoch_begun_pass = self._has_epoch_begun_pass and can_be_dry, True
+        count = self._trainer.state.global_step
+        plan = self._paced.begin_step(count, end=end, can_repeat=can_repeat, micro_batches=own_count * can_be_dry)
+        if loop.way.is_backward_only:
+            samples, items = fetch(batches, own_count)
+            self._weights = deque(map(plan.weight, range(len(samples))))
+            self._dry_batches = 0 if any(self._weights) else len(samples)
             return (samples, items) if samples else self._end_epoch()
-        if turn is not Turn.DRY:
-
-            def fetch(source: Iterator[Any], count: int) -> Any:
-                return self._own["get_batch_samples"](source, count, *given, **named)
-
-            samples, items = division.real_step(fetch, batches, own_count) if division else fetch(batches, own_count)
+        if plan.turn is not Turn.DRY:
+            samples, items = self._real_step(plan, fetch, batches, own_count)
             if samples:
-                self._copies.keep(samples[-1])
                 self._items, self._loss, self._dry_batches = items, 0.0, 0
                 return samples, items
             # A stream's own length may be wrong, and is believed only if other nodes read a part of it.
-            has_rest = end and can_repeat and (self._loop.passes.shape is not None or self._loop.nodes() > 1)
-            if not has_rest:
+            if not (end and can_repeat and (loop.passes.shape is not None or loop.nodes() > 1)):
                 return self._end_epoch()
-        self._dry_batches = division.dry_step(own_count) if division else own_count
-        if not self._dry_batches:
-            return self._end_epoch()
-        return [self._copies.copy() for _ in range(self._dry_batches)], self._items
+        self._dry_batches, self._weights = own_count, deque([0.0] * own_count)
+        return [self._copies.copy() for _ in range(own_count)], self._items
+
+    def _real_step(self, plan: Plan, fetch: Fetch, batches: Iterator[Any], own_count: int) -> tuple[list[Any], Any]:
+        """Return the micro-batches of a real step, and the tokens by which the model divides its loss."""
+        if part := sum(map(bool, plan.weights)):
+            fetched = list(itertools.islice(batches, part))
+            entries = _entries(fetched)
+            samples, items = fetch(iter(fetched), part)
+            if added := _entries(samples) - entries:  # as Unsloth's second count of tokens for CSM
+                reason = f"get_batch_samples adds {added.pop()} to the micro-batches, which may be a step's sum"
+                self._loop.division.decline(reason)
+                samples, items = fetch(itertools.chain(fetched, batches), own_count)
+            elif len(samples) == part:  # or else a stream has ended, and the step is short
+                self._weights = deque(plan.weights)
+                factor = own_count / part if own_count % part else own_count // part
+                return list(self._with_copies(samples)), None if items is None else items * factor
+        else:
+            samples, items = fetch(batches, own_count)
+        self._weights = deque([1.0] * len(samples))
+        if samples:
+            self._copies.keep(samples[-1])
+        return samples, items
+
+    def _with_copies(self, samples: list[Any]) -> Iterator[Any]:
+        """Yield the micro-batches of a divided step. A dry one repeats the calls of the real one before it."""
+        real = iter(samples)
+        for weight in self._weights:
+            if weight:
+                self._copies.keep(sample := next(real))
+            yield sample if weight else self._copies.copy()
 
     def _end_epoch(self) -> Any:
         self._trainer.control.should_epoch_stop = True
         return [], None
 
-    @property
-    def _is_divided(self) -> bool:
-        return self._division is not None and self._division.weight != 1 and not self._dry_batches
-
-    @property
-    def _weight_in_totals(self) -> float:
-        """The micro-batches of one machine for which each one of the present step stands."""
-        if self._is_uncounted:
-            return 0.0
-        if self._division is None or self._division.weight == 1:
-            return 1.0
-        return self._whole / self._dry_batches if self._dry_batches else self._division.weight
-
     def _training_step(self, *given: Any, **named: Any) -> Any:
         step = self._own["training_step"]
         if not self._asks_for_batches:
             return step(*given, **named)
-        count, is_dry = self._trainer.state.global_step, self._dry_batches > 0
-        self._paced.begin_iteration(count, is_dry=is_dry, is_divided=self._is_divided)
-        if is_dry and not self._loop.way.is_backward_only:
-            if not self._omits_training_step:
-                step(*given, **named)
+        weight = self._weights.popleft() if self._weights else float(not self._dry_batches)
+        self._is_dry = not weight
+        self._paced.begin_iteration(weight)
+        if self._loop.way.is_backward_only:  # each loss is the true one
+            if weight:
+                self._paced.count_true_batch()
+            return step(*given, **named)
+        if weight:
+            loss = step(*given, **named)
+            loss = loss if weight == 1 else weight * loss
+            self._loss = self._loss + loss.detach()
+            return loss
+        if not self._omits_training_step:
+            step(*given, **named)
+        if self._dry_batches:
             return self._loss / self._dry_batches
-        if not is_dry:
-            self._paced.count_true_batch()
-        loss = self._division.micro_batch(step, *given, **named) if self._division else step(*given, **named)
-        self._loss = self._loss + loss.detach()
-        return loss
+        return torch.zeros((), device=self._trainer.args.device)  # the weights of the real ones make up for it
 
     def _repeat(self, name: str, /, *given: Any, **named: Any) -> Any:
-        if not self._dry_batches or name not in self._results:
+        is_dry = self._is_dry if name == _OF_MICRO_BATCH else self._dry_batches
+        if not is_dry or name not in self._results:
             self._results[name] = self._own[name](*given, **named)
         return self._results[name]
 
@@ -265,8 +290,6 @@ class PacedTrainer:
         return control if self._is_uncounted else self._own["on_step_begin"](args, state, control, **named)
 
     def _on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
-        if self._division is not None:
-            self._division.step_ended()
         self.has_own_loop = not self._asks_for_batches
         if self.has_own_loop and self._loop.way.is_backward_only:
             raise ConfigError(
@@ -275,7 +298,6 @@ class PacedTrainer:
             )
         if not self.has_own_loop:
             self._settle_count(state)
-            self._totals.end_step(self._weight_in_totals)
         ends_epoch = not self.has_own_loop and 0 < self._epoch_end <= state.global_step
         if ends_epoch:
             self._paced.end_pass()
@@ -290,11 +312,10 @@ class PacedTrainer:
 
     def _settle_count(self, state: Any) -> None:
         """Take back the count of the step that has ended, if that would be ahead of the run."""
-        counts = self._paced.end_step(state.global_step, is_divided=self._is_divided)
-        # Without the division, the Trainer's loop has no further round in an epoch.
-        is_last_round = self._division is None and state.global_step == self._epoch_end
-        self._is_uncounted = not (counts or self._dry_batches or is_last_round)
-        state.global_step -= self._is_uncounted
+        self._is_uncounted = not self._paced.end_step(state.global_step)
+        if self._is_uncounted:
+            state.global_step -= 1
+            self._totals.take_back_step()
         self._show_epoch(state)
 
     def _maybe_log_save_evaluate(self, loss_sum: Any, *given: Any, **named: Any) -> Any:
@@ -304,6 +325,10 @@ class PacedTrainer:
         result = self._own["_maybe_log_save_evaluate"](loss_sum, *given, **named)
         self._counted_loss = loss_sum.clone()
         return result
+
+
+def _entries(batches: list[Any]) -> set[Any]:
+    return {key for batch in batches if isinstance(batch, Mapping) for key in batch}
 
 
 def _is_unchanged(trainer: Any, name: str) -> bool:

@@ -1,7 +1,7 @@
 """Keep the totals of a Trainer of Transformers, such as its tokens, equal to those of one machine.
 
-A Trainer adds up tokens and operations for each micro-batch that it is given. A divided step has fewer of these, and a
-step that `global_step` does not count has no counterpart on one machine.
+A Trainer adds up tokens and operations for each micro-batch that it is given. A step that `global_step` does not count
+has no counterpart on one machine.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ TRL_TOKENS = "_total_train_tokens"
 
 
 class StepTotals:
-    """Weights what one Trainer adds to its totals in a step."""
+    """Notes the totals of one Trainer before each step."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -26,9 +26,7 @@ class StepTotals:
         values = ((owner, name, getattr(owner, name, None)) for owner, name in places)
         self._before = [(owner, name, value) for owner, name, value in values if isinstance(value, int | float)]
 
-    def end_step(self, weight: float) -> None:
-        """Multiply what the step has added by `weight`. Call this before the Trainer logs."""
-        if weight == 1:
-            return
+    def take_back_step(self) -> None:
+        """Call this before the Trainer logs."""
         for owner, name, before in self._before:
-            setattr(owner, name, before + round(weight * (getattr(owner, name) - before)))
+            setattr(owner, name, before)

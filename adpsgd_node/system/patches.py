@@ -103,7 +103,6 @@ class Patch(enum.Enum):
     )
     DRY_SCALER = Scope.ALL, "`unscale_`, `step` and `update` of GradScaler", "keep the scale in a dry step"
     DRY_CLIPPING = Scope.ALL, "`clip_grad_norm_` and `clip_grad_value_`", "return the last real norm in a dry step"
-    DIVIDED_STEP = Scope.ALL, "`torch.autograd.backward`", "weight the micro-batches of a divided step"
     PACING_TRAINER = (
         Scope.ALL,
         "`_run_epoch`, `get_batch_samples`, `training_step`, `_maybe_log_save_evaluate`, `floating_point_ops`, "

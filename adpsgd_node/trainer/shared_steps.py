@@ -53,7 +53,7 @@ class SharedSteps:
         self._began_at = self._report_at = time.monotonic()
 
     def choose(self, step: int, position: float, *, may_divide: bool) -> list[bool] | None:
-        """Return whether each part of the step with this number is real; None if `Pacer.turn` decides, as on one node.
+        """Return whether each part of the step with this number is real; None if the usual plan holds, as on one node.
 
         A step that is not divided has one part, and a divided one has a part for each micro-batch.
 

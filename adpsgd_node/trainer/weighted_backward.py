@@ -26,8 +26,6 @@ import torch
 from torch import Tensor
 from torch.utils._foreach_utils import _group_tensors_by_device_and_dtype
 
-from adpsgd_node.system.patches import Patch
-
 CHECKED_PASSES = 2
 """The first weighted backward passes of a model, in which hooks check that autograd has made its gradients."""
 
@@ -60,22 +58,6 @@ def backward_with(
             _multiply_gradients(trained, weight)
     finally:
         _weighting.release()
-
-
-@contextlib.contextmanager
-def backward_weight(weight: float, optimizers: Iterable[Any]) -> Iterator[None]:
-    """Give a weight to what the backward passes in a `with` block add to the gradients of these optimizers."""
-    backward, optimizers = torch.autograd.backward, list(optimizers)
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def weighted(*given: Any, **named: Any) -> None:
-        backward_with(weight, optimizers, backward, *given, **named)
-
-    undo = Patch.DIVIDED_STEP.put(torch.autograd, "backward", weighted)
-    try:
-        yield
-    finally:
-        undo()
 
 
 def _separate_gradients(parameters: Sequence[Tensor]) -> None:

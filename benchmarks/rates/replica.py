@@ -144,7 +144,7 @@ class Replica:
 
     def _count_samples(self, weight: float) -> None:
         self._steps.add(samples := self.part * self._case.script.batch)
-        if self._case.fixed_steps and self._steps.divisor == 1:  # as in `Planner.begin_step`
+        if self._case.fixed_steps and self._steps.divisor == 1:  # as in `IterationScheduler.begin_step`
             self._steps.least = int(self.done * self.controller.target_samples)
         self._extra.of_step(samples, weight, self._progress.totals().weighted)
         self._announce()

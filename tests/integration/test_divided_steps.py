@@ -150,8 +150,8 @@ async def test_steps_are_divided_from_a_slower_nodes_late_start_until_its_kill(n
 
     assert all(len(set(same)) == 1 for same in zip(*(parts("b", rank) for rank in range(ranks)), strict=False))
     for name, rank in (("a", 0), ("b", 0), ("b", ranks - 1)):
-        # In a plain loop, the micro-batch in which the ranks exchange their gradients stands only for itself.
-        fixed = [1 / WHOLE] * (name == "b" and ranks > 1 and loop not in ("transformers", "lightning"))
+        # The micro-batch in which the ranks exchange their gradients stands only for itself.
+        fixed = [1 / WHOLE] * (name == "b" and ranks > 1)
         for step in steps(name, rank):
             drawn = len(step["rows"]) - len(fixed)
             assert step["weights"] == pytest.approx(fixed + [(1 - sum(fixed)) / drawn] * drawn)

@@ -94,7 +94,7 @@ class CountedScript:
 
         class Loader(DataLoader):
             def __iter__(self) -> PacedBatches:
-                return PacedBatches(assigned, plain_driver.cadence, plain_driver.planner, copies)
+                return PacedBatches(assigned, plain_driver.cadence, plain_driver.scheduler, copies)
 
         loader = Loader(data, collate_fn=collate, **self.loader_options)
         assigned = AssignedLoader(loader, loop_of(self._node), DataLoader.__iter__)

@@ -23,7 +23,7 @@ from adpsgd_node.auto.loops.script_state import SCRIPT, TRAINING_LOOPS
 from adpsgd_node.auto.loops.stack import Reading, Stack, place_of_reading
 from adpsgd_node.auto.loops.stop_vote import StopVote
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence
-from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.auto.pace.step_cadence import StepCadence
 from adpsgd_node.auto.say import say
 from adpsgd_node.config import auto_options
@@ -37,7 +37,6 @@ from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.hooks.hook import not_compiled
 from adpsgd_node.trainer.loop import Loop
-from adpsgd_node.trainer.pacer import Pacer
 from adpsgd_node.trainer.reporting.warning import log_decision, warn
 
 STEPS_BEYOND = 10
@@ -60,15 +59,14 @@ class PlainDriver(EpochDriver):
         """
         super().__init__(loop)
         self._on_loop_end = on_loop_end
-        self._pacer = Pacer(loop)
-        self.planner = Planner(loop, self._pacer)
+        self.scheduler = PlainScheduler(loop)
         self.cadence: BatchCadence | StepCadence = (
-            BatchCadence(loop, self.planner, self._step_ended)
+            BatchCadence(loop, self.scheduler, self._step_ended)
             if has_loader
-            else StepCadence(loop, self.planner, self._step_ended)
+            else StepCadence(loop, self.scheduler, self._step_ended)
         )
         self.counts_steps = not has_loader
-        self._position = self.planner.position
+        self._position = self.scheduler.position
         self._has_loader = has_loader
         self._reading: Reading = []
         self._latest_reading: Reading = []
@@ -110,9 +108,9 @@ class PlainDriver(EpochDriver):
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
         elif loop.host.script_folder:
-            self._leaving = EpochLeaving(loop, self.planner, self._left_epoch, self._has_had_all_batches)
+            self._leaving = EpochLeaving(loop, self.scheduler, self._left_epoch, self._has_had_all_batches)
             if not loop.way.is_backward_only:  # the steps that a script leaves have no true batches
-                self._rounds = RoundLeaving(loop, self.planner, self.cadence, self._left_rounds)
+                self._rounds = RoundLeaving(loop, self.scheduler, self.cadence, self._left_rounds)
         SCRIPT.driver, SCRIPT.recorded = self, {}
         has_resumed_here = restored.is_at_save and restored.by_script
         if not self._has_loader and not has_resumed_here and (loop.has_donor or loop.run().progress):
@@ -187,7 +185,7 @@ class PlainDriver(EpochDriver):
         if loop.passes.only_collects:  # a `GradScaler` has skipped the step
             self.step_follows_collecting()
         position.steps += 1
-        self.planner.step_weight = 1.0
+        self.scheduler.step_weight = 1.0
         self.cadence.step_ended()
         if self._rounds is not None:
             self._rounds.step_ended()
@@ -207,8 +205,8 @@ class PlainDriver(EpochDriver):
             loop.made_last_step(this)
         elif loop.steps.scale < 1 and self._length:
             self._check_smaller_batch()
-        if loop.rank.count > 1 and self._pacer.uses is not None and not loop.steps.detached:
-            self._pacer.uses.after_step()
+        if loop.rank.count > 1 and self.scheduler.uses is not None and not loop.steps.detached:
+            self.scheduler.uses.after_step()
         self.cadence.begin_next_step()
 
     def _is_at_end(self) -> bool:
@@ -446,7 +444,7 @@ class PlainDriver(EpochDriver):
 
     def is_where_scripts_left(self) -> bool:
         loop = self.loop
-        return self._was_left and self._pacer.behind(self._position.samples) <= FAR_SPREADS * spread_of(loop.nodes())
+        return self._was_left and self.scheduler.behind(self._position.samples) <= FAR_SPREADS * spread_of(loop.nodes())
 
     def stops(self, file: str, line: int) -> bool:
         """Answer `hooks.stops`. A test within a step asks each time, so the usual answer takes no further call."""

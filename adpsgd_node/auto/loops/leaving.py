@@ -15,7 +15,7 @@ from pathlib import Path
 from adpsgd_node.auto.loops.loop_state import MISSING_STATE, LoopState, digest, why_not_caught
 from adpsgd_node.auto.loops.script_state import LEAVABLE, SCRIPT, RoundLeft
 from adpsgd_node.auto.loops.stack import Stack
-from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.resume.epochs import content
 from adpsgd_node.resume.epochs.record import Epoch, EpochRecord
@@ -34,13 +34,15 @@ _NO_EPOCH_LOOP = "its outermost loop does not have one training pass in each ite
 class EpochLeaving:
     """Leaves the trained epochs of one script. Its `PlainDriver` reports the loop's events."""
 
-    def __init__(self, loop: Loop, planner: Planner, moved: Callable[[], None], is_whole: Callable[[], bool]) -> None:
+    def __init__(
+        self, loop: Loop, scheduler: PlainScheduler, moved: Callable[[], None], is_whole: Callable[[], bool]
+    ) -> None:
         """moved: is called once the script is at the end of an epoch that it has left.
 
         is_whole: returns whether the present pass has yielded all its batches.
         """
         self._has_had_all_batches = is_whole
-        self._loop, self._planner, self._moved = loop, planner, moved
+        self._loop, self._scheduler, self._moved = loop, scheduler, moved
         self._state = LoopState(loop)
         host = EpochHost(
             folder=Path(loop.host.script_folder),
@@ -182,13 +184,13 @@ class EpochLeaving:
         return [0 if tensor.is_inference() else tensor._version for tensor in tensors], list(sampled)
 
     def _save_loop(self, epoch: Epoch, before: Setup) -> None:
-        steps, carried = self._planner.position.steps, self._planner.accumulation.backwards
+        steps, carried = self._scheduler.position.steps, self._scheduler.accumulation.backwards
         epoch.loop = {**self._state.save(before), "position": steps, "carried": carried}
 
     def _load_loop(self, epoch: Epoch, find: Finder) -> None:
         self._state.load(epoch.loop, find)
-        self._planner.position.steps = epoch.loop["position"]
+        self._scheduler.position.steps = epoch.loop["position"]
         # The gradients of a step that goes on in the next epoch are gone, so its other batches stand for these.
         whole, carried = self._loop.passes.step_batches, epoch.loop.get("carried", 0)
-        self._planner.step_weight = whole / (whole - carried) if 0 < carried < whole else 1.0
+        self._scheduler.step_weight = whole / (whole - carried) if 0 < carried < whole else 1.0
         self._moved()

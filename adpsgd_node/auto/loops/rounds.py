@@ -33,7 +33,7 @@ from adpsgd_node.auto.loops.loop_state import MISSING_STATE, LoopState, digest, 
 from adpsgd_node.auto.loops.script_state import LEAVABLE, NESTED, SCRIPT, RoundLeft
 from adpsgd_node.auto.loops.stack import OpenLoop, Reading, Stack
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence, PassPlace
-from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.auto.pace.step_cadence import StepCadence
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.resume.epochs import setup
@@ -97,11 +97,11 @@ class RoundLeaving:
     """Records and leaves the rounds of one script. Its `PlainDriver` reports the loop's events."""
 
     def __init__(
-        self, loop: Loop, planner: Planner, cadence: BatchCadence | StepCadence, moved: Callable[[], None]
+        self, loop: Loop, scheduler: PlainScheduler, cadence: BatchCadence | StepCadence, moved: Callable[[], None]
     ) -> None:
         """moved: is called once the script's position is that of a mark."""
-        self._loop, self._planner, self._cadence, self._moved = loop, planner, cadence, moved
-        self._position = planner.position
+        self._loop, self._scheduler, self._cadence, self._moved = loop, scheduler, cadence, moved
+        self._position = scheduler.position
         self._batches = cadence if isinstance(cadence, BatchCadence) else None
         self._state = LoopState(loop)
         folder, ranks = Path(loop.host.script_folder), loop.rank
@@ -245,7 +245,7 @@ class RoundLeaving:
         loop.defers_stop = is_alone and steps == 1 and chain.setup is not None and self._record.fullness < 1
 
     def _is_between_steps(self) -> bool:
-        return not self._planner.accumulation.backwards
+        return not self._scheduler.accumulation.backwards
 
     def _has_room(self) -> bool:
         has_time = self._spent_s <= FREE_S + SHARE * (time.monotonic() - self._began_s)
@@ -368,7 +368,7 @@ class RoundLeaving:
     def _abandon_step(self) -> None:
         """Forget the step in the middle of which the script has joined."""
         self._loop.abandon_step()
-        self._planner.accumulation.backwards, self._planner.step_weight = 0, 1.0
+        self._scheduler.accumulation.backwards, self._scheduler.step_weight = 0, 1.0
         ITERATIONS.pause()
         ITERATIONS.step_ended()
         if self._batches is None and self._loop.nodes() > 1:  # or else all nodes would draw the same next batch

@@ -18,12 +18,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from adpsgd_node.auto.pace.planner import DRY_STEP, Plan, Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD, Pass
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.iteration_scheduler import DRY_STEP, Plan
 from adpsgd_node.trainer.loop import Loop
 
 LONG_PASS_STEPS = 4
@@ -73,7 +74,7 @@ class _Batch(NamedTuple):
 class BatchCadence:
     """Begins the iterations of one such script; see `Listener` in `trainer/dry/iterations.py`."""
 
-    def __init__(self, loop: Loop, planner: Planner, step_was_skipped: Callable[[], None]) -> None:
+    def __init__(self, loop: Loop, scheduler: PlainScheduler, step_was_skipped: Callable[[], None]) -> None:
         self.current: ScriptPass | None = None
         """The latest training pass."""
         self.handed = 0
@@ -91,8 +92,8 @@ class BatchCadence:
         self.step_was_skipped = step_was_skipped
         self.on_lead: Callable[[int], None] = lambda _: None
         """Gets the batches before the first backward pass of a pass, for `joined` after a restart."""
-        self._loop, self._planner = loop, planner
-        self._position, self._accumulation = planner.position, planner.accumulation
+        self._loop, self._scheduler = loop, scheduler
+        self._position, self._accumulation = scheduler.position, scheduler.accumulation
         self._generators = DrawnGenerators(are_needed=not loop.way.is_backward_only)
         self._unproven: ScriptPass | None = None
         self._collecting: ScriptPass | None = None
@@ -168,9 +169,9 @@ class BatchCadence:
         if this.handed == 1:
             this.first_plan = self._plan_first_step(this)
             if this.first_plan.turn is Turn.IDLE:  # the buffers must be kept before the forward pass
-                self._planner.begin_step(this.first_plan)
+                self._scheduler.begin_step(this.first_plan)
         self._entered = None
-        self._planner.begin_iteration(this.first_plan, this.first_plan.weight(0))
+        self._scheduler.begin_iteration(this.first_plan, this.first_plan.weight(0))
 
     def _is_within_step(self) -> bool:
         """Return whether the script only looks at another pass, in the middle of a step of its training pass."""
@@ -181,7 +182,7 @@ class BatchCadence:
             return Plan(Turn.IDLE if self._plan.turn is Turn.DRY else self._plan.turn, self._plan.position)
         fits = this.length is None or this.length >= self._step_batches
         may_divide = fits and self._knows_lag and this is not self._collecting
-        return self._planner.plan(can_repeat=False, may_divide=may_divide, first=self._lead)
+        return self._scheduler.plan(can_repeat=False, may_divide=may_divide, first=self._lead)
 
     def joined(self, this: ScriptPass, *, lead: int) -> None:
         """Go on with the pass in whose first backward pass the script has joined.
@@ -192,7 +193,7 @@ class BatchCadence:
         self._adopt(this)
         # Until the lag is known, a thread's next batches seem to be of this step, but a later step trains on them.
         if not self._loop.restored.by_script and self._loop.run().progress:
-            self._plan = self._planner.plan(can_repeat=False, may_divide=False)
+            self._plan = self._scheduler.plan(can_repeat=False, may_divide=False)
         self._lead = min(self._lead, lead or self._lead)
         self._may_have_skipped = self._loop.restored.by_script and not lead
         self._accumulation.backwards = 1
@@ -213,7 +214,7 @@ class BatchCadence:
         self._waiting = deque(_Batch(first + at, plan, weight) for at, weight in enumerate(weights, 1))
         if not continues_step:
             self._planned_at = self._step_began = first
-            self._planner.begin_step(plan)
+            self._scheduler.begin_step(plan)
         self._step_is_usual = self._has_stepped = False
         self._fetches = self._steps_on_batch = 0
         if self._knows_lag:
@@ -359,14 +360,14 @@ class BatchCadence:
         assert this is not None, "its batch is fetched"
         # The weights of a step that the end of the pass cuts short would not add up.
         fits = this.length is None or this.handed + self._step_batches <= this.length
-        waits_at_end = this.length and this.inner.shape and not self._planner.trains_alone
+        waits_at_end = this.length and this.inner.shape and not self._scheduler.trains_alone
         end = self._loop.passes.end_of(this.inner) if waits_at_end else 0
-        return self._planner.plan(end=end, can_repeat=can_repeat, may_divide=fits and can_repeat)
+        return self._scheduler.plan(end=end, can_repeat=can_repeat, may_divide=fits and can_repeat)
 
     def _stop_repeating(self) -> None:
         """Give real batches to a script that fetches on without a backward pass. It may skip the batch of the copy."""
-        self._plan = self._planner.plan(can_repeat=False, may_divide=False)
-        self._planner.begin_step(self._plan)
+        self._plan = self._scheduler.plan(can_repeat=False, may_divide=False)
+        self._scheduler.begin_step(self._plan)
         self._entered, self._step_is_usual = None, False
 
     def after_batch(self, *, is_copy: bool) -> None:
@@ -385,7 +386,7 @@ class BatchCadence:
         elif self._entered is None or self._has_skipped_batch():
             self._enter(keeping=self._lag)
         elif ITERATIONS.awaits_call:
-            self._planner.begin_iteration(self._entered.plan, self._entered.weight)
+            self._scheduler.begin_iteration(self._entered.plan, self._entered.weight)
 
     def _has_skipped_batch(self) -> bool:
         """Return whether a wrapper is about to yield its next batch, although the last one has had no backward pass."""
@@ -415,12 +416,12 @@ class BatchCadence:
         if self._has_stepped:
             self._note_step_start(batch.number)
             self._has_stepped = False
-            self._planner.begin_step(batch.plan)
+            self._scheduler.begin_step(batch.plan)
         elif self._entered is not None and batch.plan is not self._entered.plan:  # it takes a skipped batch's place
             self._note_step_start(batch.number)
-            self._planner.begin_step(batch.plan)
+            self._scheduler.begin_step(batch.plan)
         self._entered, self._steps_on_batch = batch, 0
-        self._planner.begin_iteration(batch.plan, batch.weight)
+        self._scheduler.begin_iteration(batch.plan, batch.weight)
 
     def _note_step_start(self, number: int) -> None:
         """Note the first batch of a step, which also shows how many batches the step before has had."""
@@ -488,8 +489,8 @@ class BatchCadence:
         this.inner.held_ahead = held
         if self._has_stepped:  # no fetch has begun this step
             self._has_stepped = False
-            self._plan = self._planner.plan(can_repeat=False, may_divide=False)
-            self._planner.begin_step(self._plan)
+            self._plan = self._scheduler.plan(can_repeat=False, may_divide=False)
+            self._scheduler.begin_step(self._plan)
         self._step_began, self._step_is_usual = self.handed - fetches - held, True
         self._waiting = deque(_Batch(number, self._plan, 1.0) for number in range(self._step_began + 1, self.handed))
 
@@ -502,7 +503,7 @@ class BatchCadence:
         self._has_stepped, self._step_fetches = True, 0
         if not is_last:
             self.stepped_samples = self._position.in_pass - (self.ahead if self._reads_ahead else 0)
-        if not (self._generators.are_known or self._planner.trains_alone):
+        if not (self._generators.are_known or self._scheduler.trains_alone):
             self._generators.step_ended()
         self._steps_on_batch += 1
         if not ITERATIONS.is_dry:
@@ -517,7 +518,7 @@ class BatchCadence:
         elif self._entered is not None:  # the step's last batch has had no backward pass
             self._note_step_start(self._entered.number)
             self._reads_ahead, self._has_stepped, self._steps_on_batch = True, False, 0
-            self._planner.begin_step(self._entered.plan)
+            self._scheduler.begin_step(self._entered.plan)
 
     def node_finished(self) -> None:
         """Make the batches dry that the script has fetched ahead, as the model is the run's final one."""
@@ -525,4 +526,4 @@ class BatchCadence:
         self._waiting = deque(_Batch(batch.number, DRY_STEP, 0.0) for batch in self._waiting)
         if self._entered is not None:
             self._entered = _Batch(self._entered.number, DRY_STEP, 0.0)
-            self._planner.begin_iteration(DRY_STEP, 0.0)
+            self._scheduler.begin_iteration(DRY_STEP, 0.0)

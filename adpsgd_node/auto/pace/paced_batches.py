@@ -12,7 +12,7 @@ import torch
 
 from adpsgd_node.auto.data.early_pass import EarlyPass
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence, ScriptPass
-from adpsgd_node.auto.pace.planner import Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.auto.pace.stream_length import StreamLength
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.trainer.data.drawing import Drawing
@@ -30,11 +30,13 @@ from adpsgd_node.trainer.random_numbers.randomness import seeded
 class PacedBatches(Batches):
     """The iterator of one pass of a plain loop over its training loader."""
 
-    def __init__(self, assigned: AssignedLoader, cadence: BatchCadence, planner: Planner, copies: BatchCopies) -> None:
+    def __init__(
+        self, assigned: AssignedLoader, cadence: BatchCadence, scheduler: PlainScheduler, copies: BatchCopies
+    ) -> None:
         """copies: keeps the loader's last real batch, also from pass to pass."""
         super().__init__(assigned)
-        self._cadence, self._position, self._copies = cadence, planner.position, copies
-        self._planner = planner
+        self._cadence, self._position, self._copies = cadence, scheduler.position, copies
+        self._scheduler = scheduler
         self._pass: ScriptPass | None = None
         self._has_kept_whole_batch = False
         self._keeps_short_batch = False
@@ -134,7 +136,9 @@ class PacedBatches(Batches):
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
             can_copy=self._can_copy and trains(),
-            prefers_last_copy=not self._planner.trains_alone and self._lacks_short_batch and self._epoch_is_not_last(),
+            prefers_last_copy=not self._scheduler.trains_alone
+            and self._lacks_short_batch
+            and self._epoch_is_not_last(),
             most_copies=self._most_copies(),
         )
         try:
@@ -293,7 +297,7 @@ class PacedBatches(Batches):
         if self._stream is not None:  # its batches of other nodes are whole
             is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
         # A node that trains alone saves the time of copying. Should it get a dry step, any batch of the pass will do.
-        is_needed = not (self._planner.trains_alone and self._has_kept_whole_batch)
+        is_needed = not (self._scheduler.trains_alone and self._has_kept_whole_batch)
         if is_needed and not (is_short and self._copies.has_batch):
             self._copies.keep(batch)
             self._has_kept_whole_batch |= not is_short

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from adpsgd_node.auto.pace.batch_order import BatchOrder
-from adpsgd_node.auto.pace.planner import Plan, Planner
+from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.config import auto_options
 from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.iteration_scheduler import Plan
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.random_numbers.seeds import seed_of
 
@@ -21,10 +22,10 @@ class StepCadence:
     ahead = 0
     """The samples that the script has fetched beyond its last step, as far as is known."""
 
-    def __init__(self, loop: Loop, planner: Planner, step_was_skipped: Callable[[], None]) -> None:
+    def __init__(self, loop: Loop, scheduler: PlainScheduler, step_was_skipped: Callable[[], None]) -> None:
         self.step_was_skipped = step_was_skipped
-        self._loop, self._planner = loop, planner
-        self._accumulation = planner.accumulation
+        self._loop, self._scheduler = loop, scheduler
+        self._accumulation = scheduler.accumulation
         self._plan = Plan(Turn.REAL)
         # The script's generators must then give all nodes the same order.
         has_order = bool(auto_options().batches) or loop.way.is_backward_only
@@ -62,16 +63,16 @@ class StepCadence:
             order = self._order
             # Only the ranks' own inputs show the order, so rank 0 decides.
             is_known, is_fixed = divmod(self._loop.on_all_ranks(lambda: 2 * order.is_known + order.is_fixed), 2)
-            self._knows_order, self._planner.has_same_batches = bool(is_known), bool(is_fixed)
-        self._plan = self._planner.plan()
-        self._planner.begin_step(self._plan)
+            self._knows_order, self._scheduler.has_same_batches = bool(is_known), bool(is_fixed)
+        self._plan = self._scheduler.plan()
+        self._scheduler.begin_step(self._plan)
         self._begin_iteration(0)
 
     def node_finished(self) -> None:
         pass
 
     def _begin_iteration(self, place: int) -> None:
-        self._planner.begin_iteration(self._plan, self._plan.weight(place))
+        self._scheduler.begin_iteration(self._plan, self._plan.weight(place))
         if not (self._order.is_known or self._loop.rank.index) and (ITERATIONS.is_dry or self._loop.nodes() > 1):
             ITERATIONS.watch_calls = self._order.note_call
 

@@ -236,12 +236,12 @@ class Iterations:
         """Whether the random numbers of the present iteration repeat earlier ones, or may be repeated."""
         return self.is_dry or self._remembers
 
-    def expect_backward(self, weight: float) -> None:
-        """Give the present real iteration a weight, and make its step real, whatever the step has had so far.
+    def expect_backward(self) -> None:
+        """Make the step of the present real iteration real, whatever the step has had so far.
 
         A framework may make the iteration's backward pass only in the optimizer's closure.
         """
-        self.weight, self._has_dry_backward = weight, False
+        self._has_dry_backward = False
 
     def pause(self) -> None:
         """End the present iteration. What the script calls until the next one is computed."""

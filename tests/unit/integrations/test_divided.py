@@ -1,11 +1,10 @@
-"""A Trainer's divided step has the mean gradient of its micro-batches, and its counter and logs keep their meaning."""
+"""A Trainer's divided step has the mean gradient of its micro-batches, and the Trainer makes one machine's steps."""
 
 from __future__ import annotations
 
 import copy
 import functools
 import inspect
-import itertools
 import sys
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +21,7 @@ from adpsgd_node.integrations import lightning
 from adpsgd_node.integrations.transformers import AdpsgdCallback
 from adpsgd_node.trainer import division
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
+from adpsgd_node.trainer.iteration_scheduler import IterationScheduler
 from support.framework_trainers import lightning_trainer, transformers_trainer
 
 pytestmark = pytest.mark.extended
@@ -35,7 +35,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     lines: list[str] = []
     monkeypatch.setattr(division, "inform", lines.append)
     monkeypatch.setattr(division.Division, "is_on", True)
-    monkeypatch.setattr(division.Division, "wanted", lambda one: one.whole and PARTS[one._steps.tried % len(PARTS)])
+    monkeypatch.setattr(IterationScheduler, "_part", lambda self, _: PARTS[self._loop.steps.tried % len(PARTS)])
     return lines
 
 
@@ -90,9 +90,9 @@ def trainer_of(folder: Any, model: Rows, notes: Notes, **arguments: Any) -> Any:
 
 
 def assert_two_epochs_in_parts(steps: list[dict[int, float]]) -> None:
-    assert sorted(row for step in steps for row in step) == sorted(2 * list(range(ROWS)))
-    for step, part, end in zip(steps, itertools.cycle(PARTS), itertools.accumulate(map(len, steps))):
-        assert len(step) == part or not end % ROWS
+    """The short last step of each epoch is whole."""
+    parts = [ROWS % WHOLE if step % 11 == 10 else PARTS[step % len(PARTS)] for step in range(22)]
+    assert list(map(len, steps)) == parts
 
 
 @pytest.mark.parametrize(
@@ -105,13 +105,14 @@ def test_the_steps_of_transformers_have_one_machines_gradient_counter_and_logs(r
     trainer = trainer_of(tmp_path, model, notes, logging_steps=4, save_strategy="steps", save_steps=10, **limit)
     result = trainer.train()
     assert_two_epochs_in_parts(model.steps)
-    for step in model.steps:
+    for step in model.steps[:10]:
         assert list(step.values()) == pytest.approx([total / len(step)] * len(step))
     assert (notes.begun, notes.ended, notes.saved) == (list(range(22)), list(range(1, 23)), [10, 20, 22])
-    losses = [log["loss"] for log in trainer.state.log_history if "loss" in log]
-    assert [*losses, result.training_loss] == pytest.approx([3 * total] * 6)
-    saved = torch.load(tmp_path / "checkpoint-10/training_args.bin", weights_only=False).gradient_accumulation_steps
-    assert (type(saved), saved, type(trainer)) == (int, WHOLE, transformers.Trainer)
+    plain = trainer_of(tmp_path / "alone", kind(), Notes(), logging_steps=4, **limit)
+    plain.remove_callback(AdpsgdCallback)
+    assert result.training_loss == pytest.approx(plain.train().training_loss)
+    losses, expected = ([log["loss"] for log in each.state.log_history if "loss" in log] for each in (trainer, plain))
+    assert (losses, type(trainer)) == (pytest.approx(expected), transformers.Trainer)
 
 
 def test_the_totals_of_divided_steps_are_those_of_one_machine(run, tmp_path) -> None:
@@ -131,7 +132,7 @@ def test_the_totals_of_divided_steps_are_those_of_one_machine(run, tmp_path) -> 
     trainer = trainer_of(tmp_path, model := Rows(), Notes(), max_steps=5)
     trainer.__class__ = Counting
     trainer.train()
-    assert len(model.steps) > 5, "some steps were not counted"
+    assert tuple(map(len, model.steps)) == PARTS[:5]
     assert (trainer._total_train_tokens, trainer.state.total_flos) == (5 * WHOLE * 3, 5 * WHOLE * 30)
 
 
@@ -150,12 +151,6 @@ def test_a_trainer_whose_micro_batches_belong_together_is_not_divided_and_says_w
     assert list(map(len, model.steps)) == [8] * 10 + [3]
     assert len(said) == 1
     assert "Generating._prepare_inputs uses gradient_accumulation_steps" in said[0]
-
-
-def without_divisor(patch: pytest.MonkeyPatch) -> None:
-    for method in map(inspect.unwrap, filter(inspect.isfunction, vars(transformers.Trainer).values())):
-        names = (name.replace("current_gradient_accumulation_steps", "renamed") for name in method.__code__.co_names)
-        patch.setattr(method, "__code__", method.__code__.replace(co_names=tuple(names)))
 
 
 def without_run_epoch(patch: pytest.MonkeyPatch) -> None:
@@ -183,8 +178,6 @@ def with_early_unsloth(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (without_divisor, "lacks `current_gradient_accumulation_steps`. Install the tested version, transformers=="),
-        (without_run_epoch, "lacks `_run_epoch"),
         (with_second_count, "adds rows"),
         (with_early_unsloth, "Install unsloth_zoo 2026.12"),
     ],
@@ -196,6 +189,13 @@ def test_a_changed_library_makes_whole_steps_and_says_why(run, tmp_path, said, m
     assert [list(step.values()) for step in model.steps[:-1]] == [[1 / 8] * 8] * 10
     (line,) = said
     assert reason in line
+
+
+def test_a_version_of_transformers_without_run_epoch_is_divided(run, tmp_path, monkeypatch) -> None:
+    run(target_samples=2 * ROWS)
+    without_run_epoch(monkeypatch)
+    trainer_of(tmp_path, model := Rows(), Notes(), num_train_epochs=2).train()
+    assert_two_epochs_in_parts(model.steps)
 
 
 @pytest.mark.parametrize(("module", "second_step"), [("unsloth.models._utils", PARTS[1]), ("other.patches", WHOLE)])
@@ -212,12 +212,16 @@ class Module(LightningModule):
         super().__init__()
         self.rows = Rows()
         self.parts: list[int] = []
+        self.indices: list[int] = []
 
     def training_step(self, batch: torch.Tensor) -> torch.Tensor:
         return self.rows(batch)["loss"]
 
+    def on_train_batch_start(self, batch: torch.Tensor, batch_idx: int) -> None:
+        self.indices.append(batch_idx)
+
     def on_before_optimizer_step(self, optimizer: Any) -> None:
-        if not ITERATIONS.is_dry:
+        if not ITERATIONS.step_is_dry:
             self.rows.note()
             callback = next(one for one in self.trainer.callbacks if isinstance(one, lightning.AdpsgdCallback))
             self.parts.append(callback.node._loop.division.part or WHOLE)
@@ -239,8 +243,8 @@ def test_the_steps_of_lightning_have_one_machines_gradient_counter_and_files(run
     saver = ModelCheckpoint(tmp_path / "saved", "{step}", every_n_train_steps=10, save_top_k=-1)
     trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), saver, accumulate_grad_batches=WHOLE, **limit)
     trainer.fit(module := Module(), DataLoader(range(ROWS)))
-    assert sorted(row for step in module.rows.steps for row in step) == sorted(2 * list(range(ROWS)))
-    assert module.parts == list(itertools.islice(itertools.cycle(PARTS), len(module.parts)))
+    assert_two_epochs_in_parts(module.rows.steps)
+    assert module.indices == 2 * list(range(ROWS))
     assert_weights_of_parts(module)
     assert sorted(path.name for path in (tmp_path / "saved").glob("*.ckpt")) == ["step=10.ckpt", "step=20.ckpt"]
     assert (trainer.global_step, type(trainer.accumulate_grad_batches)) == (22, int)
@@ -299,7 +303,7 @@ class WritesGradient(Module):
     [
         (Chained, ""),
         (AveragesSteps, ""),
-        (AveragesBatches, "advances with each micro-batch"),
+        (AveragesBatches, ""),
         (Normalizes, "`gradient.div_(self.tokens)`"),
         (WritesGradient, "writes a parameter's gradient itself"),
     ],

@@ -72,6 +72,12 @@ class Events(TrainerCallback):
     def on_step_end(self, args, state, control, optimizer, **_):
         self._note("step_end", state, optimizer.param_groups[0]["lr"], state.max_steps)
 
+    def on_substep_end(self, args, state, control, **_):
+        self._note("substep_end", state)
+
+    def on_optimizer_step(self, args, state, control, **_):
+        self._note("optimizer_step", state)
+
     def on_epoch_end(self, args, state, control, **_):
         self._note("epoch_end", state)
 
@@ -106,7 +112,7 @@ def trainer_of(folder: Any, *callbacks: Any, data: Any = ROWS, **arguments: Any)
 def test_callbacks_see_what_they_see_on_one_machine(run, tmp_path, monkeypatch, arguments, target, part) -> None:
     trainer_of(tmp_path / "alone", alone := Events(), **arguments).train()
     monkeypatch.setattr(division.Division, "is_on", part > 0)
-    monkeypatch.setattr(division.Division, "wanted", lambda one: part)
+    monkeypatch.setattr(division.Division, "wanted_mean", lambda one: part or one.whole)
     daemon = run(target_samples=target, place=FOUR)
     trainer = trainer_of(tmp_path / "node", events := Events(), AdpsgdCallback(), **arguments)
     trainer.train()
@@ -117,21 +123,26 @@ def test_callbacks_see_what_they_see_on_one_machine(run, tmp_path, monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("arguments", "target"),
+    ("arguments", "target", "divides"),
     [
-        (INTERVALS, 705),
-        (INTERVALS | {"gradient_accumulation_steps": 5, "per_device_train_batch_size": 2}, 705),
-        (INTERVALS | {"max_steps": 40, "data": Stream()}, 400),
+        (INTERVALS, 705, False),
+        (INTERVALS | {"gradient_accumulation_steps": 5, "per_device_train_batch_size": 2}, 705, False),
+        (INTERVALS | {"gradient_accumulation_steps": 5, "per_device_train_batch_size": 2}, 705, True),
+        (INTERVALS | {"max_steps": 40, "data": Stream()}, 400, False),
     ],
-    ids=["steps", "accumulated", "stream"],
+    ids=["steps", "accumulated", "divided", "stream"],
 )
-def test_a_node_that_shares_only_backward_passes_computes_each_forward_pass(run, tmp_path, arguments, target) -> None:
+def test_a_node_that_shares_only_backward_passes_computes_each_forward_pass(
+    run, tmp_path, monkeypatch, arguments, target, divides
+) -> None:
     (plain := trainer_of(tmp_path / "alone", alone := Events(), **arguments)).train()
+    monkeypatch.setattr(division.Division, "is_on", divides)
     daemon = run(target_samples=target, place=FOUR, header_fields={"cause": Cause.OPTION})
     trainer = trainer_of(tmp_path / "node", events := Events(), AdpsgdCallback(), **arguments)
     trainer.train()
     assert (events.seen, trainer.model.counts) == (alone.seen, plain.model.counts)
     assert daemon.samples == pytest.approx(target / 4, abs=20)
+    assert (len(daemon.rates) > 36) == divides
 
 
 def test_such_a_node_catches_up_on_the_true_batches(run, tmp_path) -> None:

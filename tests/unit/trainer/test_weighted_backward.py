@@ -1,15 +1,19 @@
 """A weighted backward pass multiplies what it adds to the parameters' gradients, and nothing else."""
 
+from functools import partial
+from unittest import mock
+
 import pytest
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from adpsgd_node.trainer.weighted_backward import backward_weight, backward_with
+from adpsgd_node.trainer.weighted_backward import backward_with
 
 
 def weighted(weight, *parameters):
-    return backward_weight(weight, [torch.optim.SGD(parameters, 0.1)])
+    backward = partial(backward_with, weight, [torch.optim.SGD(parameters, 0.1)], torch.autograd.backward)
+    return mock.patch("torch.autograd.backward", backward)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import distributed, nn
 
-from adpsgd_node.trainer.weighted_backward import backward_weight
+from adpsgd_node.trainer.weighted_backward import backward_with
 
 
 @pytest.mark.slow
@@ -19,9 +19,9 @@ def test_sharded_gradients_get_the_weight_once():
     try:
         for module in (model[0], model):
             fully_shard(module, mesh=distributed.init_device_mesh("cpu", (1,)))
-        with backward_weight(3.0, [torch.optim.SGD(model.parameters(), 0.1)]):
-            for micro_batch in inputs.split(1):
-                model(micro_batch).square().sum().backward()
+        optimizers = [torch.optim.SGD(model.parameters(), 0.1)]
+        for micro_batch in inputs.split(1):
+            backward_with(3.0, optimizers, torch.autograd.backward, model(micro_batch).square().sum())
         for sharded, whole in zip(model.parameters(), plain.parameters(), strict=True):
             torch.testing.assert_close(sharded.grad.full_tensor(), 3 * whole.grad)
     finally:
