@@ -15,7 +15,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.integrations.lightning_batches import FitBatches
 from adpsgd_node.integrations.lightning_ddp import open_wrapper
 from adpsgd_node.integrations.lightning_division import offer_division
@@ -26,7 +25,7 @@ from adpsgd_node.integrations.lightning_replay import Replay
 from adpsgd_node.system.patches import Patch
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.iteration_scheduler import Plan
+from adpsgd_node.trainer.iteration_scheduler import WHOLE_STEP, Plan
 from adpsgd_node.trainer.loader import NO_BATCH
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
@@ -36,7 +35,7 @@ from adpsgd_node.trainer.rate.override import give_back_type, override, plain_ty
 class _Step:
     """The plan of one step."""
 
-    plan: Plan = Plan(Turn.REAL)
+    plan: Plan = WHOLE_STEP
     count: int = 0
     """The count before the step."""
     first: int = 0

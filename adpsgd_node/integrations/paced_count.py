@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from adpsgd_node.core.loop.pace import Turn
 from adpsgd_node.core.loop.steps import RunSteps
 from adpsgd_node.integrations.common import ScriptLimit
 from adpsgd_node.trainer.data.whole_drawing import WholeDrawing
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.iteration_scheduler import IterationScheduler, Plan
+from adpsgd_node.trainer.iteration_scheduler import WHOLE_STEP, IterationScheduler, Plan
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.weighted_backward import UNWEIGHTED
 
@@ -30,7 +29,7 @@ class PacedCount:
         self._loop = loop
         self.limit = limit
         self._scheduler = IterationScheduler(loop, scale=1.0)
-        self._plan = Plan(Turn.REAL)
+        self._plan = WHOLE_STEP
         self._drawing: WholeDrawing | None = None
         self._uncounted = 0
         """If only backward passes are shared: the samples of the present step that its pass has not counted yet."""

@@ -42,7 +42,7 @@ class Plan(NamedTuple):
         return self.weights[place % len(self.weights)] if self.weights else 1.0
 
 
-DRY_STEP = Plan(Turn.DRY)
+DRY_STEP, WHOLE_STEP = Plan(Turn.DRY), Plan(Turn.REAL)
 
 
 def _plan_of_lanes(real: list[bool], position: float, *, can_repeat: bool) -> Plan:

@@ -133,12 +133,11 @@ class PacedBatches(Batches):
             batch, is_copy = self._next_batch(drawing, this, wants_copy=False)
             cadence.after_unproven_batch(this, is_copy=is_copy)
             return batch
+        is_shared = not self._scheduler.trains_alone
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
             can_copy=self._can_copy and trains(),
-            prefers_last_copy=not self._scheduler.trains_alone
-            and self._lacks_short_batch
-            and self._epoch_is_not_last(),
+            prefers_last_copy=is_shared and self._lacks_short_batch and self._epoch_is_not_last(),
             most_copies=self._most_copies(),
         )
         try:

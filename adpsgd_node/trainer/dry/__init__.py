@@ -18,6 +18,6 @@ is computed: a script may gain less time, but never gets a false value.
 | the gradients               | `gradients`, with `graphs`               |
 | the weights, in catching up | `held_weights`                           |
 
-`trainer/iteration_scheduler.py` decides which steps are dry, and `cost` measures their time. `cuda_graphs` has what is special about
-those. `trainer/way.py` decides whether iterations may be repeated at all.
+`trainer/iteration_scheduler.py` decides which steps are dry, and `cost` measures their time. `cuda_graphs` has what is
+special about CUDA graphs. `trainer/way.py` decides whether iterations may be repeated at all.
 """

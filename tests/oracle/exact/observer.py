@@ -29,6 +29,7 @@ def start(folder: str, name: str, pause_s: float) -> None:
     """Note the start, and wait until the trial lets the script begin. pause_s: the time of a real backward pass."""
     _own.path, _own.pause_s, _own.rank = f"{folder}/{name}", pause_s, int(os.environ.get("RANK", "0"))
     _own.notes = os.open(f"{_own.path}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+    _own.number = 0
     note("start", pid=os.getpid())
     _wait_at(-1)
 
@@ -72,6 +73,7 @@ def _rows(gradient: torch.Tensor) -> list[int]:
 def iteration(number: int, batch: Sequence[torch.Tensor], optimizers: Sequence[Any], **seen: object) -> None:
     """Note an iteration before its forward pass. seen: further values that must be those of plain Python."""
     _wait_at(number)
+    _own.number = number
     rates = [optimizer.param_groups[0]["lr"] for optimizer in optimizers]
     note("iteration", key=number, seen={"rates": rates, **seen}, rows=batch[2].tolist(), serial=int(batch[3][0]))
 
@@ -92,6 +94,12 @@ def expect(what: str, found: torch.Tensor, expected: torch.Tensor) -> None:
     """Note a value that belongs to other inputs than those of the script's call."""
     if not torch.equal(found.cpu(), expected.cpu()):
         note("false value", what=what)
+
+
+def expect_state(found: object, expected: object = None) -> None:
+    """Note the state that an iteration finds. By default, that must be the number of the iterations before."""
+    if found != (due := _own.number if expected is None else expected):
+        note("false state", key=_own.number, found=found, expected=due)
 
 
 def _wait_at(number: int) -> None:

@@ -11,6 +11,10 @@ BATCH = 4
 """Rows in a batch of one rank."""
 OVER_EPOCHS = ("epochs", "epochs", "epochs", "carried", "whole steps", "until a step")
 COUNTED = ("range", "while")
+TRAINERS = ("transformers", "lightning")
+STATES = ("carried", "counter", "collator", "table", "in order")
+FIRST_SEED_WITH_STATE = 10_000
+"""Earlier seeds keep the plain loops for which tests name them."""
 RESTARTS = ("script killed", "node killed", "drained", "all stopped")
 EVENTS = ("none", "slow", "late", *RESTARTS)
 
@@ -20,7 +24,10 @@ class ExactPlan:
     loop: str = "epochs"
     """epochs: steps by the index, and at the last batch. carried: a step goes on in the next epoch. whole steps: it
     fetches a step's batches at once. until a step: it leaves its last epoch by a counter. range: a loop over steps.
-    while: likewise, and it fetches its next batch before each backward pass, as nanoGPT does."""
+    while: likewise, and it fetches its next batch before each backward pass, as nanoGPT does. Or one of `TRAINERS`."""
+    state: str = ""
+    """What an iteration leaves for later ones. carried: a tensor that the model gets back. counter: a number in the
+    model. collator: a number there. table: an entry for each row. in order: a data set that expects each index."""
     supply: str = "loader"
     """loader; reads ahead (a wrapper, as Accelerate's); thread (which prefetches); random (no loader)."""
     epochs: int = 4
@@ -83,8 +90,8 @@ class ExactPlan:
         return self.epochs * each - (each // 3 if self.loop == "until a step" else 0)
 
     def starts_of(self, name: str) -> int:
-        """Return how often a node's script starts."""
-        return 1 + (self.event == "all stopped" or (name == "b" and self.event in RESTARTS))
+        """Return how often a node's script may start. A script with state starts again when the node finds that."""
+        return 1 + bool(self.state) + (self.event == "all stopped" or (name == "b" and self.event in RESTARTS))
 
     def __str__(self) -> str:
         own = (field for field in fields(self) if getattr(self, field.name) != field.default)
@@ -92,6 +99,21 @@ class ExactPlan:
 
 
 def draw_exact(seed: int) -> ExactPlan:
+    plan, rng = _draw_plain_loop(seed), random.Random(f"state {seed}")
+    if seed < FIRST_SEED_WITH_STATE:
+        return plan
+    if rng.random() < 0.25:
+        kept = ("epochs", "batches", "accumulation", "clips", "hooked", "gain", "event", "event_at", "missed")
+        plan = ExactPlan(**{name: getattr(plan, name) for name in kept}, short_batch=plan.short_batch)
+        plan = replace(plan, loop=rng.choice(TRAINERS), validates_every=rng.choice((0, 7, 10)))
+    if rng.random() < 0.4:
+        state = rng.choice(STATES if plan.supply != "random" else STATES[:2])
+        # The script's checkpoint would lack the state, each worker has its own, and a further pass would change it.
+        plan = replace(plan, state=state, resumes=False, workers=0, looks="", ranks=1)
+    return plan
+
+
+def _draw_plain_loop(seed: int) -> ExactPlan:
     rng = random.Random(f"exact {seed}")
 
     def one_of(*choices: object) -> Any:
@@ -143,8 +165,8 @@ def draw_exact(seed: int) -> ExactPlan:
 
 
 def draw_with_best(seed: int) -> ExactPlan:
-    """Return a script of `draw_exact` that also keeps its best model, and loads that at its end."""
-    rng, plan = random.Random(f"best {seed}"), draw_exact(seed)
+    """Return a plain loop that also keeps its best model, and loads that at its end."""
+    rng, plan = random.Random(f"best {seed}"), _draw_plain_loop(seed)
     return replace(
         plan,
         keeps=rng.choice(("file", "renamed", "memory")),

@@ -5,7 +5,8 @@ from __future__ import annotations
 import textwrap
 from pathlib import Path
 
-from oracle.exact.plan import BATCH, COUNTED, ExactPlan
+from oracle.exact import states, trainers
+from oracle.exact.plan import BATCH, COUNTED, TRAINERS, ExactPlan
 from oracle.spelling import SCRIPT, respell
 
 SUPPORT = Path(__file__).parents[2] / "support"
@@ -167,7 +168,11 @@ def files(plan: ExactPlan, goal: float = 0.0) -> dict[str, str]:
         "DEVICE": "cpu" if plan.device == "cpu" else "sim",
     }
     head = "".join(f"{name} = {value!r}\n" for name, value in constants.items()) + HEAD + _setup(plan)
-    training = _counted(plan) if plan.loop in COUNTED else _over_epochs(plan)
+    head = states.with_state(head, plan.state)
+    if plan.loop in TRAINERS:
+        training = trainers.training(plan)
+    else:
+        training = _counted(plan) if plan.loop in COUNTED else _over_epochs(plan)
     end = 'observer.note("end", weights=model.head.weight.flatten().tolist())\n'
     if plan.keeps:
         training = 'best, best_key, waited, kept = math.inf, "", 0, None\n' + training

@@ -100,10 +100,11 @@ class Cluster:
         await self._until(lambda: self._count("a", "iteration") > self._plan.ranks, "the joining of a")
         names = {"script killed": "", "all stopped": "ab"}.get(event, "b")
         starts = read_notes(self._folder, "b", "start")
+        ranks = self._plan.ranks
         for name in names:
             self._nodes.started[name].signal(signal.SIGKILL if event == "node killed" else signal.SIGTERM)
         if event.endswith("killed"):
-            for start in starts:
+            for start in starts[-ranks:]:
                 send_signal(start["pid"], signal.SIGKILL)
             self._limit("b", AT_START)
         else:
@@ -111,7 +112,7 @@ class Cluster:
             self._release(names)
         await self._until(lambda: all(map(self._has_ended, names)), "the end of the stopped nodes")
         await self._start(names)
-        await self._until(lambda: self._count("b", "start") == 2 * len(starts), "the script's next start")
+        await self._until(lambda: self._count("b", "start") >= len(starts) + ranks, "the script's next start")
 
     async def _let_return(self) -> None:
         """Let `b` go on once `a` is at its limit, and keep the run from ending until both train."""

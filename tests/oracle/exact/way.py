@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator
 from typing import Any
 
-from oracle.exact.plan import BATCH, COUNTED
+from oracle.exact.plan import BATCH, COUNTED, TRAINERS
 from oracle.exact.trial import Trial
 from oracle.trial import Notes
 
@@ -32,10 +32,26 @@ def wrong_way(trial: Trial) -> Iterator[str]:
             yield from [f"way: on {name}, rank {rank} {fault}"] * bool(fault)
         for what in {note["what"] for note in notes if note["kind"] == "false value"}:
             yield f"value: on {name}, {what} belongs to other inputs"
+        yield from (f"state: on {name}, {fault}" for fault in list(_wrong_states(trial, notes))[:1])
         yield from (f"files: on {name}, {fault}" for fault in _wrong_files(trial, name))
     ends = [note["weights"] for notes in trial.nodes.values() for note in notes if note["kind"] == "end"]
     if any(abs(one - other) > AGREED for end in ends for one, other in zip(end, ends[0], strict=True)):
         yield "weights: the scripts end with different models"
+
+
+def _wrong_states(trial: Trial, notes: Notes) -> Iterator[str]:
+    """Yield the iterations that find another state than under plain Python, once the node has found that state."""
+    starts = starts_of(notes, 0) if trial.plan.state else []
+    for note in itertools.chain.from_iterable(starts[1:] or starts):
+        if note["kind"] == "false state":
+            yield f"iteration {note['key']} finds {note['found']} for {note['expected']}"
+
+
+def _catches_up(trial: Trial, notes: Notes) -> int:
+    """Return the notes of a start in which a Trainer may leave out steps: those before its first update."""
+    if trial.plan.loop not in TRAINERS:
+        return 0
+    return next((number for number, note in enumerate(notes) if note["kind"] == "update"), len(notes))
 
 
 def _name(note: dict[str, Any]) -> str:
@@ -48,13 +64,14 @@ def _wrong_events(trial: Trial, expected: Notes, starts: list[Notes]) -> Iterato
     reached = 0
     for notes in starts:
         due, repeatable = 0, _first_repeatable(trial, expected, reached)
-        for note in (note for note in notes if note["kind"] in EVENTS):
+        caught_up = _catches_up(trial, notes)
+        for number, note in ((number, note) for number, note in enumerate(notes) if note["kind"] in EVENTS):
             if (place := places.get(_name(note))) is None:
                 yield f"has {_name(note)}, which plain Python has not"
                 return
             if place < due:
                 yield f"goes back to {_name(note)}"
-            elif place > max(due, reached):
+            elif place > max(due, reached) and number >= caught_up:
                 yield f"leaves out {_name(expected[max(due, reached)])}"
             elif not _is_same(trial, note["seen"], expected[place]["seen"]):
                 yield f"has {note['seen']} for {expected[place]['seen']} in {_name(note)}"
@@ -84,11 +101,11 @@ def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
     """Return the first place that a restart may repeat: the start of the epoch, or of the step, that was interrupted.
 
     A node records an epoch when the next one begins. It does not record the steps of a loop that fetches a step's
-    batches in the step before.
+    batches in the step before. A script with state may go through all its iterations to get that state back.
     """
     plan = trial.plan
     fetches_ahead = plan.supply in ("reads ahead", "thread") or (plan.loop, plan.supply) == ("while", "loader")
-    if plan.loop in COUNTED and fetches_ahead:
+    if (plan.loop in COUNTED and fetches_ahead) or plan.state:
         return 0
     each = plan.accumulation if plan.loop in COUNTED else plan.length
     beginnings = (
@@ -111,6 +128,11 @@ def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
     saves = (note for start in starts_of(trial.nodes[name], 0) for note in start if note["kind"] == "save")
     if untrained := sorted(note["key"] for note in saves if note["is_initial"]):
         yield f"the saves {untrained} have the initial weights"
+    if trial.plan.loop in TRAINERS:  # it lacks the files of the steps that it has left out
+        keys = {note["key"] for note in trial.nodes[name] if note["kind"] in ("validation", "save")}
+        expected = {
+            file: [key for key in lines if key in keys] for file, lines in expected.items() if file == "log.txt"
+        }
     if missing := sorted(expected.keys() - desk.keys()):
         yield f"{missing} are missing"
     log = desk.get("log.txt", [])

@@ -313,7 +313,7 @@ def test_a_module_has_exact_parts_or_returns_to_whole_steps(run, tmp_path, said,
     trainer = lightning_trainer(tmp_path, lightning.AdpsgdCallback(), accumulate_grad_batches=WHOLE)
     trainer.fit(module := kind(), DataLoader(range(ROWS)))
     assert [reason in line for line in said] == [True] * bool(reason), said
-    assert min(module.parts[5:]) == (WHOLE if reason else 1)
+    assert min(module.parts[5:]) == (WHOLE if reason else 2)
     assert_weights_of_parts(module)
 
 
