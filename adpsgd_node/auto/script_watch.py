@@ -108,9 +108,9 @@ class ScriptWatch:
         register_optimizer_step_pre_hook(except_for(self._parts.unchecked, _lazily_not_compiled(self._before_step)))
 
     def failed(self, error: BaseException) -> None:
-        """Note the error that ends the script. Raises `SystemExit` if a repeated iteration may have caused it."""
+        """Note the error that ends the script. If a dry iteration may have caused it, see `Way.ended_by`."""
         if self.trainings.present is not None and not children.is_fork():
-            self.trainings.present.loop.way.failed(error)
+            self.trainings.present.loop.way.ended_by(error)
 
     def end(self, *, succeeded: bool) -> bool:
         """Finish the node if the script has succeeded, else detach it. Return whether the script has begun to train."""

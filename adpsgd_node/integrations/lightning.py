@@ -219,7 +219,7 @@ class AdpsgdCallback(lightning.Callback):  # type: ignore[misc]
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         try:
             if self.node is not None:
-                loop_of(self.node).way.failed(exception)
+                loop_of(self.node).way.ended_by(exception)
         finally:
             self._give_up()
 

@@ -35,6 +35,8 @@ _OF_MICRO_BATCH = "floating_point_ops"
 _REPEATED = (_OF_MICRO_BATCH, "_clip_grad_norm", "_get_grad_norm")
 """Methods that walk through all modules, which would take half of a dry step. There they return their last result."""
 _OF_HANDLER = ("on_epoch_begin", "on_step_begin", "on_step_end")
+_EPOCH_STEPS, _EPOCH_BATCHES = "num_update_steps_per_epoch", "steps_in_epoch"
+"""The arguments of `_run_epoch` that have the steps and the micro-batches of an epoch."""
 _ORIGINS = ("_globalstep_last_logged", "_initial_global_step")
 """The steps from which a Trainer averages its loss. Early versions lack the second."""
 
@@ -192,6 +194,10 @@ class PacedTrainer:
     def _run_epoch(self, *given: Any, **named: Any) -> Any:
         if self._has_passed_epochs and "epoch" in named:
             named["epoch"] = self.epoch
+        if self._epoch_end and _EPOCH_STEPS in named and _EPOCH_BATCHES in named:  # so that its last step is short
+            passed = self._trainer.state.global_step - (self._epoch_began or 0)
+            named[_EPOCH_STEPS] -= passed
+            named[_EPOCH_BATCHES] -= passed * self._whole
         return self._own["_run_epoch"](*given, **named)
 
     # Steps

@@ -17,6 +17,7 @@ from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.errors import AdpsgdError, ConfigError
 from adpsgd_node.model_buffer.header import Header
+from adpsgd_node.trainer.dry.backward_hooks import first_hooked
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.independence.check import Check
 from adpsgd_node.trainer.independence.loader_state import own_data_in_order
@@ -36,6 +37,14 @@ MAX_QUOTED = 200
 
 _OF_MACHINE = (AdpsgdError, MemoryError, torch.cuda.OutOfMemoryError, OSError)
 """Errors that a repeated value does not cause."""
+
+
+def _quoted(error: BaseException | None) -> str:
+    """Return an error of the script's own for a message; empty for any other."""
+    if not isinstance(error, Exception) or isinstance(error, _OF_MACHINE):
+        return ""
+    first_line = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {first_line[:MAX_QUOTED]}"
 
 
 class Way:
@@ -125,9 +134,20 @@ class Way:
     def failed(self, error: BaseException | None) -> None:
         """Note an error that leaves the script's loop. Raises `SystemExit` if repeating may have caused it."""
         is_in_repeated = self.has_repeated_values or (self._may_have_repeated and ITERATIONS.is_dry)
-        if is_in_repeated and isinstance(error, Exception) and not isinstance(error, _OF_MACHINE):
-            first_line = str(error).partition("\n")[0]
-            self.change(Cause.ERROR, f"{type(error).__name__}: {first_line[:MAX_QUOTED]}")
+        if is_in_repeated and (quoted := _quoted(error)):
+            self.change(Cause.ERROR, quoted)
+
+    def ended_by(self, error: BaseException) -> None:
+        """Like `failed`, for an error that ends the training. Raises `ConfigError` if hooks may have been missed."""
+        self.failed(error)
+        lacks_backward = ITERATIONS.awaits_call and not (ITERATIONS.backward_weight or ITERATIONS.has_validated)
+        quoted = _quoted(error) if lacks_backward and self.is_backward_only else ""
+        if quoted and (hooked := first_hooked(self._training.model)):
+            raise ConfigError(
+                f"the script has failed ({quoted}) after a backward pass that another node computes, so the backward "
+                f"hook of `{hooked}` has not run. The nodes cannot share a script that needs its backward hooks in "
+                "each step. Let it skip that work if the hook has left nothing, or train on one machine"
+            ) from error
 
     @property
     def has_repeated_values(self) -> bool:

@@ -124,6 +124,34 @@ async def test_a_model_that_counts_its_calls_gets_every_batch_on_both_nodes(node
     assert min(len(result["trained"]) for result in results) < 0.7 * EPOCHS * SIZE // BATCH
 
 
+NEEDS_HOOKS = """
+import time, torch
+model, sizes = torch.nn.Sequential(torch.nn.Linear(1, 1)), {}
+model[0].weight.register_hook(lambda gradient: sizes.update(weight=gradient.abs().item()))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for rows in torch.utils.data.DataLoader(torch.randn(100_000, 1), 4, shuffle=True):
+    (model(rows) - 1).square().mean().backward()
+    torch.nn.utils.clip_grad_value_(model.parameters(), sizes.pop("weight"))
+    optimizer.step()
+    optimizer.zero_grad()
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.slow
+async def test_a_script_that_fails_without_its_backward_hooks_is_refused(nodes: Nodes) -> None:
+    (script := nodes.folder / "train.py").write_text(NEEDS_HOOKS)
+    first = nodes.start("a", "--auto", "--wait-for-nodes=2", script=[str(script)])
+    second = nodes.start("b", "--auto", script=[str(script)], seeds=[(await first.up()).self_member.address])
+
+    def ended() -> list[str]:
+        return [node.text() for node in (first, second) if node.process.poll() is not None]
+
+    await first.until(ended, "the end of a node", LIMIT_S)
+    assert "the backward hook of `0.weight` has not run" in ended()[0], ended()[0]
+    assert ended()[0].count("script started") == 2
+
+
 RESTARTED = """
 import os, pathlib, time, torch
 from torch.utils.data import DataLoader

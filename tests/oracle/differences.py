@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from bisect import bisect
 from collections import Counter
@@ -234,11 +235,12 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
     if habits.joins != "auto" or depends_on_loss:
         return
     for name, notes in trial.nodes.items():
-        if habits.divides and habits.loop in FRAMEWORKS:
-            yield from _counted_steps(name, notes, expected, is_late=(name, habits.event) == ("b", "late"))
-            continue
-        rates = [step["rate"] for step in _of(_last_start(notes), "step")]
+        steps = _of(_last_start(notes), "step")
         is_restarted = len(_of(notes, "start")) > habits.ranks
+        if habits.loop in FRAMEWORKS and (is_restarted or (name, habits.event) == ("b", "late")):
+            # A Trainer jumps over the steps that the run has trained.
+            steps, is_restarted = list(itertools.dropwhile(lambda step: not step["changed"], steps)), True
+        rates = [step["rate"] for step in steps]
         due = expected[-len(rates) :] if is_restarted and rates else expected
         if not _of(notes, "end") or (is_restarted and not rates):
             continue
@@ -246,23 +248,6 @@ def _own_steps(trial: Trial) -> Iterator[Difference]:
             yield "own steps", f"{name} has made {len(rates)}, one machine {len(due)}"
         elif odd := [at for at, rate in enumerate(rates) if not math.isclose(rate, due[at], abs_tol=1e-12)]:
             yield "own steps", f"{name} has the rate {rates[odd[0]]:.3g} for {due[odd[0]]:.3g} ({len(odd)} steps)"
-
-
-def _counted_steps(name: str, notes: Notes, expected: list[float], *, is_late: bool) -> Iterator[Difference]:
-    """Like `_own_steps`, for a Trainer with divided steps. It makes several steps under one `global_step`."""
-    steps = _of(_last_start(notes), "step")
-    if not (steps and _of(notes, "end")):
-        return
-    counted = list(dict.fromkeys(step["global_step"] for step in steps))
-    first = 0
-    if is_late or len(_of(notes, "start")) > 1:  # a Trainer jumps over the steps that the run has trained
-        first = next((step["global_step"] for step in steps if step["changed"]), counted[-1])
-        counted = counted[counted.index(first) :]
-    if counted != list(range(first, len(expected))):
-        yield "own steps", f"{name} has counted {counted}, one machine {len(expected)} steps"
-    elif odd := [one for one in steps if not math.isclose(one["rate"], expected[one["global_step"]], abs_tol=1e-12)]:
-        at = odd[0]["global_step"]
-        yield "own steps", f"{name} has the rate {odd[0]['rate']:.3g} for {expected[at]:.3g} at {at} ({len(odd)} steps)"
 
 
 def _other_rates(trial: Trial, expected: list[float]) -> Iterator[Difference]:

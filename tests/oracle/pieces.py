@@ -176,8 +176,5 @@ def note_shares(*_):
         note("shares", shares=shares[:])
     shares.clear()
 torch.optim.optimizer.register_optimizer_step_post_hook(note_shares)
-counting, uncounted_note = [], note
-def note(kind, **values):
-    uncounted_note(kind, **values, **{"global_step": count() for count in counting})
 """
-"""Notes for each step with which weight each of its micro-batches goes into the gradient, and a `global_step`."""
+"""Notes for each step with which weight each of its micro-batches goes into the gradient."""

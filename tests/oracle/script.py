@@ -255,11 +255,6 @@ def _framework(habits: Habits, joins: str) -> str:
     text = LIGHTNING if is_lightning else TRANSFORMERS
     text = text.replace("LOADER", _loader(habits, joins, more="" if is_lightning else ", collate_fn=collate"))
     text = text.replace("SCHEDULER", SCHEDULERS[habits.schedule or "step"])
-    if habits.divides:
-        owner, method = (
-            ("trainer", "configure_optimizers(self)") if is_lightning else ("state", "create_optimizer(self, *_)")
-        )
-        text = text.replace(f"{method}:\n", f"{method}:\n        counting[:] = [lambda: self.{owner}.global_step]\n")
     text = text.replace("INTERVAL", repr(habits.schedule or "step"))
     if joins == "auto":
         return text.replace("CALLBACK", "")

@@ -20,4 +20,5 @@ is computed: a script may gain less time, but never gets a false value.
 
 `trainer/iteration_scheduler.py` decides which steps are dry, and `cost` measures their time. `cuda_graphs` has what is
 special about CUDA graphs. `trainer/way.py` decides whether iterations may be repeated at all.
+`backward_hooks` finds the hooks that a dry iteration leaves out.
 """

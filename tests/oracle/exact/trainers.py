@@ -49,7 +49,7 @@ class Module(LightningModule):
         observer.iteration(self.current_epoch * len(loader) + index, batch, optimizers, step=self.global_step)
         return forward_pass(batch)[1]
     def validation_step(self, batch):
-        validate(f"step-{self.global_step}")
+        self.log("score", validate(f"step-{self.global_step}"), batch_size=1)
     def on_save_checkpoint(self, checkpoint):
         save(f"step-{self.global_step}")
     def configure_optimizers(self):

@@ -130,8 +130,18 @@ def _wrong_rows(trial: Trial, updates: list[Update], expected: list[Update]) -> 
     if plan.supply != "random":
         # What a killed node has not told is trained again, and counts toward the target in place of other rows.
         epochs = due // plan.size
-        if (lacking := sum(max(0, epochs - visits[row]) for row in range(plan.size))) > untold + last_step:
+        if (
+            lacking := sum(max(0, epochs - visits[row]) for row in range(plan.size))
+        ) > untold + last_step + _before_change(trial, updates):
             yield f"rows: {lacking} visits of {epochs} whole epochs are lacking"
+
+
+def _before_change(trial: Trial, updates: list[Update]) -> int:
+    """Return how many rows the epoch in which the way changes may have twice, in place of others."""
+    if trial.plan.state in ("", "in order"):
+        return 0
+    rows = sum(len(batch["rows"]) for update in updates if not update.start for batch in update.batches)
+    return min(rows, trial.plan.size // NODES)
 
 
 def untold_rows(trial: Trial, updates: list[Update]) -> int:
