@@ -11,7 +11,7 @@ _MODEL = "net = model = Net()"
 _DATA = "data, held_out, features = examples(SIZE), examples(16), {}\n"
 
 _CARRIED_FORWARD = """    def forward(self, values, numbers, before):
-        return self.head(self.body(values + before.sin() / 10)), self.marks[numbers], numbers + 0, before + 1
+        return self.head(self.body(values)) + before.sin() / 10, self.marks[numbers], numbers + 0, before + 1
 """
 _CARRIED_CALL = """    global hidden
     outputs, marks, echo, after = net(inputs, rows, hidden)
@@ -22,7 +22,7 @@ _CARRIED_CALL = """    global hidden
 _COUNTING_FORWARD = """    calls = 0
     def forward(self, values, numbers):
         self.calls += self.training
-        return self.head(self.body(values * (1 + 1 / (1 + self.calls)))), self.marks[numbers], numbers + 0
+        return self.head(self.body(values)) + 1 / (1 + self.calls), self.marks[numbers], numbers + 0
 """
 _COUNTER = """    if model.training:
         observer.expect_state(model.calls - 1)

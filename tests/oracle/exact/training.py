@@ -17,6 +17,8 @@ from oracle.trial import Notes
 from adpsgd_node.core.gain.instability import MAX_GAIN
 
 NODES = 2
+UNHEARD_STEPS = 2 * NODES
+"""If only backward passes are shared: the steps that may stay untrained, as each node has left them to the other."""
 
 
 @dataclass(frozen=True)
@@ -123,6 +125,7 @@ def _wrong_rows(trial: Trial, updates: list[Update], expected: list[Update]) -> 
     surplus = SHARED_STEPS * step
     # A loop that counts its steps finishes before its last one, so that a save before that step has the run's model.
     last_step = step * (plan.loop in (*COUNTED, "until a step"))
+    last_step += UNHEARD_STEPS * step * bool(plan.state and plan.event != "none")
     if trained < due - last_step:
         yield f"rows: the nodes have trained {trained}, plain Python {due}"
     elif trained > due * (NODES if plan.gain else 1) + untold + surplus:
