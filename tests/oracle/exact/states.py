@@ -11,16 +11,15 @@ _MODEL = "net = model = Net()"
 _DATA = "data, held_out, features = examples(SIZE), examples(16), {}\n"
 
 _CARRIED_FORWARD = """    def forward(self, values, numbers, before):
-        return self.head(self.body(values)) + before.sin() / 10, self.marks[numbers], numbers + 0, before + 1
+        return self.head(self.body(values)) + before.sin().mean() / 10, self.marks[numbers], numbers + 0, before + 1
 """
 _CARRIED_CALL = """    global hidden
     outputs, marks, echo, after = net(inputs, rows, hidden)
     if model.training:
-        observer.expect_state(hidden.item())
+        observer.expect_state(hidden[0].item())
         hidden = after.detach()
 """
-_COUNTING_FORWARD = """    calls = 0
-    def forward(self, values, numbers):
+_COUNTING_FORWARD = """    def forward(self, values, numbers):
         self.calls += self.training
         return self.head(self.body(values)) + 1 / (1 + self.calls), self.marks[numbers], numbers + 0
 """
@@ -57,9 +56,9 @@ _EDITS = {
     "carried": {
         _FORWARD: _CARRIED_FORWARD,
         _CALL: _CARRIED_CALL,
-        _MODEL: "hidden = torch.zeros(1).to(DEVICE)\n" + _MODEL,
+        _MODEL: "hidden = torch.zeros(4).to(DEVICE)\n" + _MODEL,
     },
-    "counter": {_FORWARD: _COUNTING_FORWARD, _ERROR: _COUNTER + _ERROR},
+    "counter": {_FORWARD: _COUNTING_FORWARD, _MODEL: "Net.calls = 0\n" + _MODEL, _ERROR: _COUNTER + _ERROR},
     "collator": {"=observer.collate": "=Collator()", _MODEL: _COLLATOR + _MODEL, _ERROR: _COLLATED + _ERROR},
     "table": {_ERROR: _TABLE + _ERROR, _MODEL: "visits = torch.zeros(SIZE)\n" + _MODEL},
     "in order": {_DATA: _DATA + _IN_ORDER, "shuffle=True": "shuffle=False"},

@@ -40,11 +40,14 @@ def wrong_way(trial: Trial) -> Iterator[str]:
 
 
 def _wrong_states(trial: Trial, notes: Notes) -> Iterator[str]:
-    """Yield the iterations that find another state than under plain Python, once the node has found that state."""
-    starts = starts_of(notes, 0) if trial.plan.state else []
-    for note in itertools.chain.from_iterable(starts[1:] or starts):
+    """Yield the iterations of a script's last start that find another state than under plain Python, or a copy."""
+    serials: set[int] = set()
+    for note in starts_of(notes, 0)[-1] if trial.plan.state else []:
         if note["kind"] == "false state":
             yield f"iteration {note['key']} finds {note['found']} for {note['expected']}"
+        elif note["kind"] == "iteration":
+            yield from [f"iteration {note['key']} has a copy of a batch"] * (note["serial"] in serials)
+            serials.add(note["serial"])
 
 
 def _catches_up(trial: Trial, notes: Notes) -> int:
