@@ -137,7 +137,7 @@ class PacedBatches(Batches):
         wants_copy = cadence.next_is_copy(
             # A thread that the node cannot keep in step would take the copies at unknown moments.
             can_copy=self._can_copy and trains(),
-            prefers_last_copy=is_shared and self._lacks_short_batch and self._epoch_is_not_last(),
+            prefers_last_copy=is_shared and self._lacks_short_batch and self._others_make_up(),
             most_copies=self._most_copies(),
         )
         try:
@@ -311,10 +311,12 @@ class PacedBatches(Batches):
     def _lacks_short_batch(self) -> bool:
         return not self._had_short_batch and self._rows[1] > 0
 
-    def _epoch_is_not_last(self) -> bool:
-        """Return whether other nodes, or this one in its next pass, can train the rows that a copy leaves."""
+    def _others_make_up(self) -> bool:
+        """Return whether other nodes can train the rows that a copy leaves. A peer that is still starting may not."""
         loop = self._assigned.loop
-        return loop.nodes() > 1 and self._position.samples + loop.steps.samples_at(1) < loop.run().target
+        run = loop.run()
+        others_train = loop.nodes() > 1 and loop.steps.of_others(run) > 0
+        return others_train and self._position.samples + loop.steps.samples_at(1) < run.target
 
 
 class SideBatches(PassIterator):
