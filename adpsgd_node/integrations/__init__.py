@@ -1,11 +1,11 @@
 """Provide the callbacks with which a Trainer of Transformers or Lightning trains as a node.
 
 A Trainer owns the training loop, so the script has no place for `join`, `node.loader` and `finish`. The
-`AdpsgdCallback` of `transformers` or `lightning` does their work instead. A Trainer also assumes that it makes all
-steps itself, although its node makes only a part of the run's steps. So each callback
+`AdpsgdCallback` of `transformers` or `lightning` does their work instead. A Trainer also assumes that it trains all
+steps itself, although its node trains only a part of the run's steps. So each callback
 
-- makes the Trainer's limit and its learning-rate schedules count the steps of all nodes,
-- sets the length of progress bars to an estimate of this node's part,
+- asks `trainer/iteration_scheduler.py` which of the Trainer's iterations are dry, as a plain loop does,
+- fits the Trainer's limit and its learning-rate schedules to the run's length,
 - turns early stopping into a vote among the nodes, and can end with the best model of the whole run,
 - leaves out evaluations and checkpoints in epochs that the run has trained already.
 

@@ -72,7 +72,7 @@ class Case:
     outer_momentum: bool = True
     divide: bool = False
     fixed_steps: bool = False
-    """True for a plain loop, which cannot make more steps than on one machine. A Trainer can."""
+    """True for an unchanged loop or a Trainer, which cannot make more steps than on one machine."""
     adascale: bool = True
     extra_samples: bool = True
     gradients: bool = True

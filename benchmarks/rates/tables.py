@@ -138,7 +138,7 @@ def divide() -> Iterator[Cell]:
 
 
 def plain() -> Iterator[Cell]:
-    """Fine-tuning with 32 micro-batches in a step: by a Trainer, which can add steps, and by a plain loop."""
+    """Fine-tuning with 32 micro-batches in a step: by a loop that can add steps, and by one that cannot."""
     scratch = Script(SOURCE, "AdamW", BEST_ACCUMULATED["AdamW"][0], 4, 800, accumulation=8)
     script = Script(MANUAL, "AdamW", BEST_ACCUMULATED["AdamW"][1] / 2, 1, 300, accumulation=32, pretraining=scratch)
     case = Case(script, cost=0, divide=True)
@@ -147,8 +147,8 @@ def plain() -> Iterator[Cell]:
     cases["4, late start"] = replace(cases["4"], pause=(0, 20))
     cases["4, pause"] = replace(cases["4"], pause=(30, 50))
     for title, case in cases.items():
-        yield Cell(title, "Trainer", case)
-        yield Cell(title, "plain loop", replace(case, fixed_steps=True))
+        yield Cell(title, "with added steps", case)
+        yield Cell(title, "with one machine's steps", replace(case, fixed_steps=True))
 
 
 def whole() -> Iterator[Cell]:
