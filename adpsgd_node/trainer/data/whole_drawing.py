@@ -15,7 +15,7 @@ from adpsgd_node.trainer.data.order import Order
 
 
 class WholeDrawing(Drawing):
-    """Yields the batches of one such pass. Its pacer calls `count` for the real ones."""
+    """Yields the batches of one such pass. The script's loop calls `count` for the real ones."""
 
     def __init__(
         self, passes: Passes, this: Pass, order: Order | None, source: Source, has_trained: Callable[[], bool]
@@ -41,7 +41,7 @@ class WholeDrawing(Drawing):
         return this.batches[number]
 
     def take(self, samples: int = 0) -> None:
-        """Do nothing, as only the pacer knows whether the batch is trained."""
+        """Do nothing, as only the step's plan shows whether the batch is trained."""
 
     def count(self, samples: int, *, is_no_op: bool = False) -> None:
         """Note that the next real iteration has a batch of so many samples."""
