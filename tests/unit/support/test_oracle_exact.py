@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from oracle.exact.judge import judge
-from oracle.exact.plan import BATCH, ExactPlan, draw_exact, draw_with_best
+from oracle.exact.plan import BATCH, FIRST_SEED_WITH_STATE, ExactPlan, draw_exact, draw_with_best
 from oracle.exact.script import files
 from oracle.exact.trial import Trial
 from oracle.spelling import SCRIPT
@@ -85,7 +85,7 @@ def test_a_restart_goes_on_in_the_interrupted_epoch(first: int, words: str) -> N
 
 
 def test_two_hundred_seeds_have_each_habit_and_are_valid_python() -> None:
-    plans = [draw_exact(seed) for seed in range(200)]
+    plans = [draw_exact(first + seed) for first in (0, FIRST_SEED_WITH_STATE) for seed in range(200)]
     with_best = [draw_with_best(seed) for seed in range(200)]
     for field in fields(ExactPlan):
         drawn = with_best if field.name in ("keeps", "best_at", "patience") else plans
