@@ -226,7 +226,8 @@ class PacedTrainer:
                 self._items, self._loss, self._dry_batches = items, 0.0, 0
                 return samples, items
             # A stream's own length may be wrong, and is believed only if other nodes read a part of it.
-            if not (end and can_repeat and (loop.passes.shape is not None or loop.nodes() > 1)):
+            trusts_length = loop.passes.shape is not None or loop.nodes() > 1
+            if not (end and can_repeat and trusts_length):
                 return self._end_epoch()
         self._dry_batches, self._weights = own_count, deque([0.0] * own_count)
         return [self._copies.copy() for _ in range(own_count)], self._items

@@ -115,7 +115,8 @@ class IterationScheduler:
             if real is not None:
                 self.trains_alone = False
                 return _plan_of_lanes(real, position, can_repeat=can_repeat)
-        if turn is not Turn.REAL or not whole or self.has_same_batches or not may_divide:
+        can_draw_part = may_divide and whole > 0 and not self.has_same_batches
+        if turn is not Turn.REAL or not can_draw_part:
             return Plan(turn, position)
         part = loop.on_all_ranks(lambda: self._part(position))
         if part >= whole:
@@ -144,7 +145,8 @@ class IterationScheduler:
             draw = self._dice.random() if is_spread else 1.0
             if behind > LONG_CATCH_UP and can_repeat:
                 loop.release_samples()
-            if not (loop.steps.made or can_repeat) and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
+            is_first_computed = not (loop.steps.made or can_repeat)
+            if is_first_computed and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
                 return Turn.IDLE
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
             return is_far * _TURN_COUNT + choose_turn(behind, nodes, draw, can_repeat=can_repeat)
