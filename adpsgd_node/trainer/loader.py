@@ -461,6 +461,8 @@ class Batches(PassIterator):
     def load_ahead(self) -> Loading | None:
         if self._loading is not None:  # the latest batch was a copy
             return self._loading
+        if ITERATIONS.watcher is not None:  # a check must see what loading a batch changes
+            return None
         # Workers, a subclass's own iterator and a partner draw batches in `next`, as only the training thread may.
         is_of_torch = type(self._batches).__module__.startswith("torch.")
         if self._batches is None or not is_of_torch or self.loader.num_workers or self._has_partner:
@@ -501,7 +503,7 @@ class Batches(PassIterator):
             if self._batches is _NOT_STARTED:
                 self._batches = assigned.batches(drawing)
             return next(self._loaded_batches(), NO_BATCH)
-        if ITERATIONS.watcher is not None:
+        if ITERATIONS.watcher is not None and self._loading is None:
             return ITERATIONS.watcher.load(self.loader, functools.partial(self._load_assigned, drawing))
         return self._load_assigned(drawing)
 

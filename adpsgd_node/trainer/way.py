@@ -118,7 +118,7 @@ class Way:
             return
         if self._check is None:
             if self._on_all_ranks(may_be_repeated):
-                ITERATIONS.watcher = self._check = Check(self._training, self._steps.passes, self._note_sign)
+                ITERATIONS.watcher = self._check = Check(self._training, self._steps, self._note_sign)
                 self._checked_steps = 0
             return
         self._checked_steps += 1

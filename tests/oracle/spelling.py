@@ -183,6 +183,8 @@ def _rename(files: dict[str, str]) -> dict[str, str]:
                 node.id = new_name(name)
             case ast.arg(name) if name in names:
                 node.arg = new_name(name)
+            case ast.Global():
+                node.names = [new_name(name) if name in names else name for name in node.names]
             case ast.Attribute(ast.Name("self"), name) if name in attributes:
                 node.attr = new_name(name)
     return {name: _text(tree.body) for name, tree in trees.items()}

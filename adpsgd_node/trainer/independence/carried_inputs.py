@@ -6,6 +6,7 @@ tensors. A number in a tensor of its own, such as a temperature, may differ.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 
@@ -14,7 +15,7 @@ from torch import Tensor
 
 from adpsgd_node.trainer.dry.calls import Key, Site
 from adpsgd_node.trainer.dry.computing import Call
-from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
+from adpsgd_node.trainer.dry.drawn_generators import WATCHED_STEPS, DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.dry.structures import tensors_in
 from adpsgd_node.trainer.independence.object_state import differences
@@ -28,23 +29,22 @@ MAX_SAMPLED = 1024
 
 _Input = tuple[str, torch.Size, Tensor]
 """A tensor among the arguments of a call: the name of the called module, the tensor's shape, and some of its values."""
-_Inputs = dict[tuple[Key, int], _Input]
+_Place = tuple[Key, int]
+"""A call, and the number of a tensor among its arguments."""
+_Inputs = dict[_Place, _Input]
 
 
-class CarriedInputs:
-    """Compares the inputs of the trained modules in iterations that follow each other."""
+class ComparedInputs(ABC):
+    """Keeps the inputs of the trained modules in two iterations that follow each other."""
 
-    def __init__(self, reads_ahead: Callable[[], bool], found: Callable[[str], None]) -> None:
-        """reads_ahead: returns whether the script holds a further batch. found: gets the name of the module."""
+    def __init__(self, found: Callable[[str], None]) -> None:
+        """found: gets the name of the module."""
         self.is_done = False
-        self._reads_ahead, self._found = reads_ahead, found
-        self._generators = DrawnGenerators(searches_at_once=True)
+        self._found = found
         self._inputs: _Inputs = {}
         self._last_inputs: _Inputs = {}
         self._counts = Counter[Site]()
-        self._is_dry = self._was_dry = self._repeats_draws = self._has_followed_real = False
-        self._different = {False: 0, True: 0}
-        """The comparisons with other inputs so far, by whether the earlier iteration was dry."""
+        self._is_dry = self._was_dry = self._repeats_draws = False
 
     def note_call(self, site: Site, call: Call) -> None:
         if self.is_done or len(self._inputs) >= MAX_TENSORS or not ITERATIONS.calls.is_of_run(call):
@@ -60,15 +60,35 @@ class CarriedInputs:
 
     def iteration_begins(self, *, is_dry: bool) -> None:
         if self._inputs:
-            if self._is_dry and not self.is_done:
+            if not self.is_done:
                 self._compare()
             self._last_inputs, self._was_dry = self._inputs, self._is_dry
         self._inputs, self._counts, self._is_dry = {}, Counter(), is_dry
 
+    def _pairs(self) -> dict[_Place, tuple[_Input, _Input]]:
+        """Return each input of the latest iteration with that of the iteration before, if their shapes agree."""
+        last = self._last_inputs
+        return {key: (new, last[key]) for key, new in self._inputs.items() if key in last and new[1] == last[key][1]}
+
+    @abstractmethod
     def _compare(self) -> None:
-        pairs = [(new, old) for key, new in self._inputs.items() if (old := self._last_inputs.get(key))]
-        pairs = [(new, old) for new, old in pairs if new[1] == old[1]]
-        if not pairs:
+        """Judge the iteration that has just ended."""
+
+
+class InputsWithLoader(ComparedInputs):
+    """For a script with a loader, whose dry iterations are known to have a copy of the last batch."""
+
+    def __init__(self, reads_ahead: Callable[[], bool], found: Callable[[str], None]) -> None:
+        """reads_ahead: returns whether the script holds a further batch."""
+        super().__init__(found)
+        self._reads_ahead = reads_ahead
+        self._generators = DrawnGenerators(searches_at_once=True)
+        self._has_followed_real = False
+        self._different = {False: 0, True: 0}
+        """The comparisons with other inputs so far, by whether the earlier iteration was dry."""
+
+    def _compare(self) -> None:
+        if not (self._is_dry and (pairs := list(self._pairs().values()))):
             return
         # An iteration with several batches gets the last one of these in place of each.
         earlier = list(self._last_inputs.values())
@@ -91,6 +111,36 @@ class CarriedInputs:
         if self._different[self._was_dry] == DIFFERENT_ITERATIONS:
             self.is_done = True
             self._found(f"an input of {different[0]}")
+
+
+class InputsWithoutLoader(ComparedInputs):
+    """For a script that makes its own batches. If all its inputs differ each time, it only reads on in a fixed order.
+
+    A batch that is repeated shows by an input that changes in some iterations, and stays in the others. Beside such a
+    batch, an input that never stays is a carried state. The script may draw a batch one iteration before its use, so
+    it does not matter which of the two iterations is dry.
+    """
+
+    def __init__(self, steps: Callable[[], int], found: Callable[[str], None]) -> None:
+        """steps: returns the steps that the script has made."""
+        super().__init__(found)
+        self._steps = steps
+        self._changes, self._repeats = Counter[_Place](), Counter[_Place]()
+        self._dry_iterations = 0
+
+    def _compare(self) -> None:
+        # In the first steps, the node is still finding the script's own generators, whose draws it does not repeat.
+        if self._steps() <= WATCHED_STEPS + 2 or not (pairs := self._pairs()):
+            return
+        for place, (new, old) in pairs.items():
+            (self._repeats if _are_equal(new, old) else self._changes)[place] += 1
+        self._dry_iterations += self._is_dry
+        moving = [new[0] for place, (new, _) in pairs.items() if not self._repeats[place]]
+        has_batch = any(min(self._changes[place], self._repeats[place]) >= DIFFERENT_ITERATIONS for place in pairs)
+        only_reads_on = self._dry_iterations > DIFFERENT_ITERATIONS and not self._repeats
+        self.is_done = has_batch or only_reads_on or not moving
+        if has_batch and moving:
+            self._found(f"an input of {moving[0]}")
 
 
 def _are_equal(one: _Input, other: _Input) -> bool:

@@ -6,12 +6,12 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from adpsgd_node.core.loop.passes import Passes
+from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.core.loop.way import Cause
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.computing import Call
-from adpsgd_node.trainer.independence.carried_inputs import CarriedInputs
+from adpsgd_node.trainer.independence.carried_inputs import ComparedInputs, InputsWithLoader, InputsWithoutLoader
 from adpsgd_node.trainer.independence.loader_state import LoaderCounts, data_sets_in
 from adpsgd_node.trainer.independence.model_state import ModelState
 from adpsgd_node.trainer.independence.row_tables import RowTables
@@ -21,7 +21,7 @@ from adpsgd_node.trainer.training import Training
 class Check:
     """One look at a script's iterations; see `Watcher` in `trainer/dry/iterations.py`."""
 
-    def __init__(self, training: Training, passes: Passes, found: Callable[[Cause, str], None]) -> None:
+    def __init__(self, training: Training, steps: Steps, found: Callable[[Cause, str], None]) -> None:
         """found: gets a sign, and the name of what has shown it."""
         self._has_seen_real = False
         exchanged = training.guard.inventory.exchanged
@@ -30,16 +30,18 @@ class Check:
             device=training.guard.inventory.device,
             found=functools.partial(found, Cause.MODEL_STATE),
         )
-        self._inputs = CarriedInputs(
-            lambda: passes.current is not None and bool(passes.current.held_ahead),
-            functools.partial(found, Cause.INPUTS),
-        )
+        in_inputs, in_table = functools.partial(found, Cause.INPUTS), functools.partial(found, Cause.ROW_TABLE)
         self._counts = LoaderCounts(functools.partial(found, Cause.LOADER_COUNT))
-        # Without a loader, other inputs only show that the script reads on. Its calls are then computed anyway.
-        self._inputs.is_done = self._counts.is_done = not passes.sizes
+        self._inputs: ComparedInputs
+        if not (passes := steps.passes).sizes:
+            self._inputs = InputsWithoutLoader(lambda: steps.tried + steps.dry, in_inputs)
+            self._tables = RowTables(None, None, 0, in_table)
+            self._counts.is_done = True
+            return
+        self._inputs = InputsWithLoader(lambda: bool(passes.current and passes.current.held_ahead), in_inputs)
         data, batch = passes.current and passes.current.form.data, passes.shape.batch if passes.shape else 0
         sizes = {size for part in data_sets_in(data) if batch and (size := length_of(part) or 0) > batch}
-        self._tables = RowTables(data, sizes, batch, functools.partial(found, Cause.ROW_TABLE))
+        self._tables = RowTables(data, sizes, batch, in_table)
 
     @property
     def is_done(self) -> bool:

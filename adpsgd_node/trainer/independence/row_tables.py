@@ -31,10 +31,12 @@ WRITING_ITERATIONS = 2
 class RowTables:
     """Compares the script's tables before and after a few real iterations."""
 
-    def __init__(self, data: Any, sizes: Collection[int], batch: int, found: Callable[[str], None]) -> None:
-        """sizes: the rows of the data set and of those in it. found: gets the table's name."""
-        self.is_done = not sizes
-        self._data, self._sizes, self._batch, self._found = data, sizes, batch, found
+    def __init__(self, data: Any, sizes: Collection[int] | None, batch: int, found: Callable[[str], None]) -> None:
+        """sizes: the rows of the data set and of those in it; None without a loader. found: gets the table's name."""
+        self.is_done = sizes is not None and not sizes
+        self._data, self._sizes, self._batch, self._found = data, sizes or (), batch, found
+        # Without a loader, a history with an entry for each step may be taken for the data. It gets one row at a time.
+        self._least_rows = 1 if sizes else 2
         self._tables: list[Any] | None = None
         self._before: list[Any] | None = None
         self._iterations = 0
@@ -43,7 +45,8 @@ class RowTables:
         if self.is_done:
             return
         if self._tables is None:
-            things = objects_near([self._data, *script_variables()], MAX_SEARCHED, not_inside=(Optimizer,))
+            things = list(objects_near([self._data, *script_variables()], MAX_SEARCHED, not_inside=(Optimizer,)))
+            self._sizes = self._sizes or _sizes_of_largest(things)
             self._tables = list(filter(self._may_be_table, things))
         self._before = list(map(self._reading, self._tables))
 
@@ -65,10 +68,8 @@ class RowTables:
             return len(thing) in self._sizes
         if kind in (dict, defaultdict, OrderedDict):  # a dict by row fills up during the first epoch
             return not thing or isinstance(next(iter(thing)), int | np.integer)
-        if kind is Tensor:
-            if thing.layout is not torch.strided or thing.is_meta or thing.is_nested or thing.requires_grad:
-                return False
-        elif kind is not np.ndarray or thing.dtype.kind not in "biuf" or not thing.flags.writeable:
+        is_array = kind is np.ndarray and thing.dtype.kind in "biuf" and thing.flags.writeable
+        if not (is_array or _is_plain_tensor(thing)):
             return False
         return thing.nbytes <= MAX_TABLE_BYTES and any(size in self._sizes for size in thing.shape)
 
@@ -92,7 +93,20 @@ class RowTables:
         if not len(table) or isinstance(after := self._reading(table), int) or len(after) != len(before):
             return False
         if isinstance(before, list):
-            return 0 < sum(map(operator.is_not, before, after)) < len(before)
+            return self._least_rows <= sum(map(operator.is_not, before, after)) < len(before)
         if after.shape != before.shape:
             return False
-        return 0 < int(differences(before, after).reshape(len(before), -1).any(1).sum()) < len(before)
+        return self._least_rows <= int(differences(before, after).reshape(len(before), -1).any(1).sum()) < len(before)
+
+
+def _sizes_of_largest(things: list[Any]) -> set[int]:
+    """Return the lengths of the longest list and of the longest array, one of which is likely the script's data."""
+    lists = (one for one in things if type(one) is list)
+    arrays = (one for one in things if type(one) in (np.ndarray, np.memmap) or _is_plain_tensor(one))
+    return {max(map(len, lists), default=0), max((len(one) for one in arrays if one.ndim), default=0)} - {0}
+
+
+def _is_plain_tensor(thing: Any) -> bool:
+    if type(thing) is not Tensor:
+        return False
+    return thing.layout is torch.strided and not (thing.is_meta or thing.is_nested or thing.requires_grad)

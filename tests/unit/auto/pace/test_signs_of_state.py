@@ -64,6 +64,17 @@ def ahead(loader):
         held = [batch]
     yield from held
 """
+THREAD = """
+import queue, threading
+def ahead(loader):
+    ready = queue.Queue(2)
+    def fill():
+        for batch in loader:
+            ready.put(batch)
+        ready.put(None)
+    threading.Thread(target=fill, daemon=True).start()
+    yield from iter(ready.get, None)
+"""
 COUNTS = "self.calls += 1; hidden = hidden * "
 
 
@@ -108,6 +119,10 @@ STATE = {
     "a count of the collator": (
         Cause.LOADER_COUNT,
         {"setup": "calls = itertools.count(); collate = lambda rows: (next(calls), default_collate(rows))[1]"},
+    ),
+    "a count behind a thread": (
+        Cause.LOADER_COUNT,
+        {"setup": THREAD, "read": "ahead(loader)", "item": "self.loads += 1"},
     ),
     "a tensor by row": (
         Cause.ROW_TABLE,
@@ -170,6 +185,7 @@ NO_STATE = {
     "a data set's cache and generator": {
         "item": "self.cache[index] = self.dice.random(); self.load_s += time.time() % 1 + 0.01"
     },
+    "a cache behind a thread": {"setup": THREAD, "read": "ahead(loader)", "item": "self.cache[index] = [index]"},
     "an exit by a count of rows": {"setup": "seen = 0", "after": "seen += len(rows)\n        if seen % 20 == 0: break"},
     "an exit by a flag in a tensor": {"after": "stop = torch.tensor(step % 50 > 45)\n        if stop.item(): break"},
     "an exit after a validation": {
@@ -197,6 +213,47 @@ def test_the_other_way_has_no_further_start(tmp_path: Path, habit: str) -> None:
     cause, parts = STATE[habit]
     outcome = outcome_of(tmp_path, parts, cause=cause)
     assert (outcome.restarts_for, outcome.steps, outcome.warnings) == (0, EPOCHS * SIZE // BATCH, [])
+
+
+WITHOUT_LOADER = """
+from torch import nn
+del model, optimizer
+net, data, noted, history = nn.GRUCell(1, 3), torch.rand(400, 1), torch.zeros(400, 3), torch.zeros({steps})
+optimizer = torch.optim.Adam(net.parameters(), lr=0.01)
+dice, given, rows = np.random.default_rng(0), torch.zeros(4, 3), torch.arange(4)
+for step in range(200):
+    {before}
+    hidden = net(data[rows], given)
+    {middle}
+    hidden.square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    bench.stepped(has_changed_model=False)
+    {after}
+"""
+DRAW, READ, CARRY = "rows = torch.randint(400, (4,))", "rows = (rows + 4) % 400", "given = hidden.detach()"
+OWN_BATCHES = {
+    "a hidden state": (Cause.INPUTS, {"before": DRAW, "after": CARRY}),
+    "a hidden state beside early draws": (Cause.INPUTS, {"middle": DRAW, "after": CARRY}),
+    "a hidden state after a warm-up": (Cause.INPUTS, {"before": DRAW, "after": "if step > 40: " + CARRY}),
+    "a table by row": (Cause.ROW_TABLE, {"before": DRAW, "after": "noted[rows] = hidden.data"}),
+    "a table by row in a fixed order": (Cause.ROW_TABLE, {"before": READ, "after": "noted[rows] = hidden.data"}),
+    "random batches": (Cause.NONE, {"before": DRAW}),
+    "a fixed order beside a constant input": (Cause.NONE, {"before": READ}),
+    "noise beside early draws": (Cause.NONE, {"before": "given = torch.rand(4, 3)", "middle": DRAW}),
+    "noise beside an own generator": (
+        Cause.NONE,
+        {"before": "given, rows = torch.rand(4, 3), dice.integers(400, size=4)"},
+    ),
+    "a history": (Cause.NONE, {"before": DRAW, "after": "history[step] = hidden.data.sum()", "steps": "1000"}),
+}
+
+
+@pytest.mark.parametrize("habit", OWN_BATCHES)
+def test_a_script_without_a_loader_is_checked(tmp_path: Path, habit: str) -> None:
+    cause, parts = OWN_BATCHES[habit]
+    source = WITHOUT_LOADER.format(**({"before": "pass", "middle": "pass", "after": "pass", "steps": "1"} | parts))
+    assert Cause(run_script(tmp_path, source, size=800, batch=BATCH, epochs=1).restarts_for) is cause
 
 
 def test_a_node_that_trains_alone_is_not_checked(tmp_path: Path) -> None:
