@@ -52,6 +52,8 @@ class Result:
     disagreement: float
     """The distance between these two copies."""
     warnings: list[str]
+    is_backward_only: bool
+    """Whether the nodes have shared only the backward passes, and have not repeated iterations."""
 
     @property
     def most_samples(self) -> float:

@@ -16,6 +16,7 @@ def row(program: Program, result: Result) -> str:
     cells = (
         f"{program.project} {program.version}",
         program.script,
+        "backward only" if result.is_backward_only else "repeating",
         f"{100 * result.most_samples:.0f} %",
         f"{result.loss:.3f}",
         f"{result.alone.loss:.3f}",

@@ -20,6 +20,8 @@ from pythons.node import InstalledNode
 HERE = Path(__file__).parent
 RUN_LIMIT_S = 900.0
 POLL_INTERVAL_S = 0.1
+BACKWARD_ONLY = re.compile("backward only, as |share only the backward passes")
+"""Words of the summary of `--auto`, and of the line with which a script changes its way."""
 VARIABLES = {
     "PYTHONPATH": str(HERE / "observer"),
     "CUDA_VISIBLE_DEVICES": "",
@@ -91,6 +93,7 @@ class Training:
             distances=distances,
             disagreement=disagreement,
             warnings=warnings_in("".join(node.log() for node in nodes)),
+            is_backward_only=any(BACKWARD_ONLY.search(node.log()) for node in nodes),
         )
 
     def _machine(self, name: str, files: Path, **variables: str) -> InstalledNode:

@@ -20,7 +20,14 @@ def machine(batches: int, *, schedule: float = 1.0, until: float = 1.0, loss: fl
     return Machine(batches=batches, steps=[Step(one, [1.0, 1 - schedule * one]) for one in positions], loss=loss)
 
 
-GOOD = Result(alone=machine(100), nodes=[machine(60), machine(60)], distances=[0, 0], disagreement=0, warnings=[])
+GOOD = Result(
+    alone=machine(100),
+    nodes=[machine(60), machine(60)],
+    distances=[0, 0],
+    disagreement=0,
+    warnings=[],
+    is_backward_only=False,
+)
 
 
 def test_nodes_that_train_as_one_machine_have_no_fault() -> None:

@@ -20,6 +20,8 @@ MOST_AHEAD = 4
 LONGEST_WAIT_S = 0.5
 """Limit of that wait, as the other node may be waiting for this one's last samples."""
 START_LIMIT_S = 300.0
+OPEN, STAT = open, os.stat
+"""Python's own functions. A node replaces them, and would hide the other node's `batches` as a log of a peer."""
 LOCAL_HOSTS = (None, "", "localhost", "127.0.0.1", "::1", socket.gethostname())
 
 
@@ -60,7 +62,7 @@ class Observer:
 
     def after_backward(self, _):
         self.batches += 1
-        with (self.home / "batches").open("ab") as file:
+        with OPEN(self.home / "batches", "ab") as file:
             file.write(b".")
         if self.other_home:
             deadline = time.monotonic() + (START_LIMIT_S if self.batches == 1 else LONGEST_WAIT_S)
@@ -75,11 +77,11 @@ class Observer:
 
     def others_batches(self):
         with contextlib.suppress(FileNotFoundError):
-            return Path(self.other_home, "batches").stat().st_size
+            return STAT(Path(self.other_home, "batches")).st_size
         return 0
 
     def record(self, rates):
-        with (self.home / "observed.jsonl").open("a") as file:
+        with OPEN(self.home / "observed.jsonl", "a") as file:
             print(json.dumps({"time": time.monotonic(), "batches": self.batches, "rates": rates}), file=file)
 
 
