@@ -6,6 +6,7 @@ new start makes it right again: the script then catches up with the run on the t
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NoReturn
 
@@ -20,7 +21,7 @@ from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.dry.backward_hooks import first_hooked
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.independence.check import Check
-from adpsgd_node.trainer.independence.loader_state import own_data_in_order
+from adpsgd_node.trainer.independence.loader_state import LoaderCounts, own_data_in_order
 from adpsgd_node.trainer.reporting.warning import inform
 from adpsgd_node.trainer.training import Training
 
@@ -71,6 +72,7 @@ class Way:
         self._evidence = self._data_in_order = ""
         self._found = Cause.NONE
         self._check: Check | None = None
+        self._counts = LoaderCounts(functools.partial(self._note_sign, Cause.LOADER_COUNT))
         self._checked_steps = 0
         self._gap = LEAST_GAP
 
@@ -118,7 +120,7 @@ class Way:
             return
         if self._check is None:
             if self._on_all_ranks(may_be_repeated):
-                ITERATIONS.watcher = self._check = Check(self._training, self._steps, self._note_sign)
+                ITERATIONS.watcher = self._check = Check(self._training, self._steps, self._counts, self._note_sign)
                 self._checked_steps = 0
             return
         self._checked_steps += 1

@@ -21,7 +21,9 @@ from adpsgd_node.trainer.training import Training
 class Check:
     """One look at a script's iterations; see `Watcher` in `trainer/dry/iterations.py`."""
 
-    def __init__(self, training: Training, steps: Steps, found: Callable[[Cause, str], None]) -> None:
+    def __init__(
+        self, training: Training, steps: Steps, counts: LoaderCounts, found: Callable[[Cause, str], None]
+    ) -> None:
         """found: gets a sign, and the name of what has shown it."""
         self._has_seen_real = False
         exchanged = training.guard.inventory.exchanged
@@ -31,13 +33,14 @@ class Check:
             found=functools.partial(found, Cause.MODEL_STATE),
         )
         in_inputs, in_table = functools.partial(found, Cause.INPUTS), functools.partial(found, Cause.ROW_TABLE)
-        self._counts = LoaderCounts(functools.partial(found, Cause.LOADER_COUNT))
+        self._counts = counts
         self._inputs: ComparedInputs
         if not (passes := steps.passes).sizes:
             self._inputs = InputsWithoutLoader(lambda: steps.tried + steps.dry, in_inputs)
             self._tables = RowTables(None, None, 0, in_table)
             self._counts.is_done = True
             return
+        counts.check_begins()
         self._inputs = InputsWithLoader(lambda: bool(passes.current and passes.current.held_ahead), in_inputs)
         data, batch = passes.current and passes.current.form.data, passes.shape.batch if passes.shape else 0
         sizes = {size for part in data_sets_in(data) if batch and (size := length_of(part) or 0) > batch}

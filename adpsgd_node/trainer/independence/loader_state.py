@@ -13,20 +13,27 @@ from adpsgd_node.trainer.data.ordered_indices import ordered_items
 from adpsgd_node.trainer.data.sampler_epochs import MAX_WRAPPERS
 from adpsgd_node.trainer.independence.object_state import ObjectState
 
-RISING_BATCHES = 2
-"""A number is a counter if loading has raised it for so many batches in a row."""
+EQUAL_RISES, RISES = 3, 8
+"""A number is a counter if loading has raised it by one amount for so many batches, or by any amounts for so many. A
+cache's latest index also rises a few times in a row, but eight times only once in 360,000 checks."""
 MAX_DATA_SETS = 64
 
 
 class LoaderCounts:
-    """Compares the numbers of a loader's collator and data set before and after some batches."""
+    """Compares the numbers of a loader's collator and data set before and after some batches.
+
+    One object serves all checks of a script, as a node among many loads only few batches in each check.
+    """
 
     def __init__(self, found: Callable[[str], None]) -> None:
         """found: gets the counter's name."""
         self.is_done = False
         self._found = found
-        self._rising: set[str] = set()
-        self._batches = 0
+        self._rises: dict[str, list[float]] = {}
+        """The numbers that each compared batch has raised, with the amounts."""
+
+    def check_begins(self) -> None:
+        self.is_done = False
 
     def load(self, loader: Any, load: Callable[[], Any]) -> Any:
         """Return what `load` returns, which is the loader's next batch."""
@@ -35,18 +42,25 @@ class LoaderCounts:
             return load()
         before = _state_of(loader)
         batch = load()
-        counts = ((old.number, new.number, new.name) for old, new in before.changes(_state_of(loader)))
-        rising = {name for old, new, name in counts if old is not None and new is not None and _counts_up(old, new)}
-        self._rising, self._batches = self._rising & rising if self._batches else rising, self._batches + 1
-        self.is_done = not self._rising or self._batches == RISING_BATCHES
-        if self.is_done and self._rising:
-            self._found(f"`{min(self._rising)}`")
+        changes = before.changes(_state_of(loader))
+        rises = {new.name: rise for old, new in changes if (rise := _whole_rise(old.number, new.number))}
+        earlier = self._rises or {name: [] for name in rises}
+        self._rises = {name: [*amounts, rises[name]] for name, amounts in earlier.items() if name in rises}
+        counters = [name for name, amounts in self._rises.items() if _is_counter(amounts)]
+        self.is_done = bool(counters) or not self._rises
+        if counters:
+            self._found(f"`{min(counters)}`")
         return batch
 
 
-def _counts_up(old: float, new: float) -> bool:
-    """Return whether a number has risen by a whole amount, unlike a sum of times."""
-    return new > old and (new - old).is_integer()
+def _whole_rise(old: float | None, new: float | None) -> float:
+    """Return by how much a number has risen; 0 unless that is a whole amount, unlike that of a sum of times."""
+    rise = 0.0 if old is None or new is None else float(new - old)
+    return rise if rise > 0 and rise.is_integer() else 0.0
+
+
+def _is_counter(rises: list[float]) -> bool:
+    return len(rises) >= (EQUAL_RISES if len(set(rises)) == 1 else RISES)
 
 
 def _state_of(loader: DataLoader[Any]) -> ObjectState:

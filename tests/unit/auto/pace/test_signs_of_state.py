@@ -116,6 +116,7 @@ STATE = {
         {"setup": "CALLS = 0", "forward": "global CALLS; CALLS += 1; hidden = hidden * min(1, CALLS / 200)"},
     ),
     "a count of the data set": (Cause.LOADER_COUNT, {"item": "self.loads += 1"}),
+    "a count of tokens": (Cause.LOADER_COUNT, {"item": "self.loads += 1 + index"}),
     "a count of the collator": (
         Cause.LOADER_COUNT,
         {"setup": "calls = itertools.count(); collate = lambda rows: (next(calls), default_collate(rows))[1]"},
@@ -185,6 +186,7 @@ NO_STATE = {
     "a data set's cache and generator": {
         "item": "self.cache[index] = self.dice.random(); self.load_s += time.time() % 1 + 0.01"
     },
+    "a cache's latest indices": {"item": "self.latest = [*getattr(self, 'latest', range(64))[1:], index]"},
     "a cache behind a thread": {"setup": THREAD, "read": "ahead(loader)", "item": "self.cache[index] = [index]"},
     "an exit by a count of rows": {"setup": "seen = 0", "after": "seen += len(rows)\n        if seen % 20 == 0: break"},
     "an exit by a flag in a tensor": {"after": "stop = torch.tensor(step % 50 > 45)\n        if stop.item(): break"},
