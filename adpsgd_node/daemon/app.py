@@ -27,7 +27,7 @@ from adpsgd_node.daemon.control.commands import apply_live, export, set_target
 from adpsgd_node.daemon.control.http import HttpServer, page_url, who_reaches
 from adpsgd_node.daemon.control.invitation import BY_COMMAND, invite, join_command
 from adpsgd_node.daemon.control.node_files import TOLD_TO_LEAVE, ExitNote
-from adpsgd_node.daemon.leaving.drain import Drain
+from adpsgd_node.daemon.leaving.drain import Drain, own_limit_s
 from adpsgd_node.daemon.leaving.next_step import next_step
 from adpsgd_node.daemon.lifecycle.conclusion import Conclusion
 from adpsgd_node.daemon.lifecycle.hosted_training import HostedTraining, Process
@@ -325,6 +325,7 @@ class App:
         self._trainings = trainings = Trainings(HostedTraining(self._node, process), process)
         await trainings.check_target()
         self._runner = ScriptRunner(config, trainings, self._metrics, self._tasks, self._must_end)
+        self._stop.own_limit_s = lambda: own_limit_s(self._present)
         self._conclusion = Conclusion(config, trainings, self._runner, self._stop, lambda: self._defect is not None)
         self._is_built = True
 

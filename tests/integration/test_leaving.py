@@ -40,6 +40,18 @@ ENDLESS = """
             time.sleep(0.01)
 """
 DEAF = "signal.signal(signal.SIGRTMAX - 6, lambda *_: None)  # so it cannot be told to save in the middle of a step"
+SLOW_DISK = """
+from adpsgd_node.trainer.checkpoint import state_file
+write = state_file._Output.write
+def slowly(output, data):
+    for start in range(0, len(data), 1 << 14):
+        write(output, data[start : start + (1 << 14)])
+        time.sleep(len(data[start : start + (1 << 14)]) / 1e6)
+    return len(data)
+state_file._Output.write = slowly
+optimizer.state[model.bias] = dict(step=torch.tensor(0.0), exp_avg=torch.zeros(1), exp_avg_sq=torch.zeros(1))
+optimizer.state[model.bias]["large"] = torch.zeros(250_000 * {seconds})
+"""
 TIMEOUT_S = 10
 
 
@@ -86,6 +98,16 @@ async def test_a_step_that_takes_long_is_ended_counted_and_kept_with_the_optimiz
     assert steps >= 2
     assert samples == 4 * steps, "what is counted is in the model, and in the optimizer"
     assert_warns_only_of_the_edit(again)
+
+
+@pytest.mark.parametrize(("seconds", "is_kept"), [(5, True), (60, False)])
+async def test_a_large_state_may_take_the_time_that_the_model_leaves(nodes: Nodes, seconds: int, is_kept: bool) -> None:
+    node = start(nodes, QUICK, prelude=SLOW_DISK.format(seconds=seconds))
+    await node.says("made step 2")
+    node.signal(signal.SIGTERM)
+    assert await node.ended() == UNFINISHED_EXIT_CODE, node.text()
+    assert newest(nodes).step >= 2
+    assert (newest(nodes).trainer_absent == "") == is_kept, node.text()
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from adpsgd_node.checkpoint.manifest import MANIFEST_FILE, Manifest, decode_manifest
 from adpsgd_node.core.membership.member import Member, MemberState, Phase
 from adpsgd_node.core.run.progress import ProgressCounter, ProgressEntry
+from adpsgd_node.daemon.checkpoint.checkpoint_writer import Overtime
 from adpsgd_node.daemon.checkpoint.checkpointing import Checkpointing
 from adpsgd_node.daemon.runtime.task import Watch
 from adpsgd_node.daemon.training import TrainerView
@@ -63,7 +64,7 @@ class Bench:
         """Begin to leave the run, and ask the trainer for its last state."""
         self.leaving = True
         self.watch.notify()
-        return await self.checkpointing.ask_last(step_s, state_s, interrupt=lambda _: None)
+        return await self.checkpointing.ask_last(step_s, state_s, lambda _: None, Overtime())
 
     async def asked(self) -> None:
         async with asyncio.timeout(LONG_S):

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from adpsgd_node.config import compose
+from adpsgd_node.core.ending.leaving import USUAL_TOTAL_S
 from adpsgd_node.daemon.config.settings import NodeConfig
 from support.typed_page import PageCodeBlocks
 
@@ -119,7 +120,8 @@ def test_compose_leaves_a_node_time_to_leave() -> None:
     given |= {"ADPSGD_NAME": "node-0", "ADPSGD_ADVERTISE": "node-0:7400"}
     config = compose(NodeConfig, None, {}, given)
     assert len(given) >= 9
-    assert kill_after_s("compose.yaml", r"stop_grace_period: (\d+)s") >= config.drain_timeout_s + LEAST_MARGIN_S
+    limit_s = config.drain_timeout_s or USUAL_TOTAL_S
+    assert kill_after_s("compose.yaml", r"stop_grace_period: (\d+)s") >= limit_s + LEAST_MARGIN_S
 
 
 def test_no_deployment_lets_strangers_in() -> None:

@@ -7,8 +7,10 @@ time that it needs, and the rest goes to the trainer, which may be in the middle
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+USUAL_TOTAL_S = 30.0
+"""The time for leaving if the user has given none, unless the checkpoint needs more."""
 TRAINER, RECONCILE, EXCHANGE, CHECKPOINT = 0.35, 0.5, 0.7, 0.95
 """Parts of the total time at which the stages end at the earliest. The rest is for telling the other nodes."""
 LOOP_SHARE = 0.6
@@ -63,7 +65,8 @@ class LeavePlan:
     step_s: float
     """Until then the end of the current step is waited for."""
     state_s: float
-    """Until then the optimizer state is waited for, once the step has ended."""
+    """Until then the optimizer state is waited for, once the step has ended. A state that is still being written then
+    may take all the time that the model's file leaves, while the exchanges run."""
     trainer_s: float
     reconcile_s: float
     exchange_s: float
@@ -92,6 +95,21 @@ def plan_leaving(total_s: float, times: LeavingTimes) -> LeavePlan:
         tidy_s=TIDY * total_s,
         kill_s=KILL * total_s,
     )
+
+
+def plan_longer(total_s: float, usual_s: float, times: LeavingTimes) -> LeavePlan:
+    """Plan for `usual_s`, but let the checkpoint take up to `total_s`.
+
+    A cloud may not grant the longer time, so the waits for a step and for exchanges must not grow with it.
+    """
+    longer = plan_leaving(total_s, times)
+    usual = plan_leaving(usual_s, times)
+    return replace(usual, checkpoint_s=longer.checkpoint_s, tidy_s=longer.tidy_s, kill_s=longer.kill_s)
+
+
+def own_total_s(times: LeavingTimes) -> float:
+    """Return the time for leaving of a node whose user has given none."""
+    return max(USUAL_TOTAL_S, SLACK * (_known(times.state_s) + _known(times.checkpoint_s)))
 
 
 def enough_s(total_s: float, times: LeavingTimes) -> float:

@@ -48,6 +48,7 @@ from adpsgd_node.errors import CheckpointError
 from adpsgd_node.ids import NodeId, RunId
 from adpsgd_node.model_buffer import Layout, ModelBuffer, TrainerState
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES, Header
+from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 
 NO_SCRIPT = "no script was running"
 NO_STEPS = "the script was not training"
@@ -63,6 +64,13 @@ INTERRUPT_S = 5.0
 STALL_STEPS = 8
 """The wait for the trainer's state is longer by the time of so many steps. A piece takes two steps to leave a device,
 and may have to queue behind pieces of the frozen tensors."""
+
+LOOK_S = 0.2
+"""How often a leaving node compares the growth of a large state with the time that is left."""
+MODEL_MARGIN, MODEL_MARGIN_S = 1.2, 2.0
+"""A leaving node reserves so many times what the model's file would take at the state's speed, and so many seconds."""
+DIGEST_BYTES_PER_S = 500e6
+"""Assumed speed at which the state's file is read again for its digest."""
 
 Interrupt = Callable[[int], None]
 """Sends the trainer the signal with this number."""
@@ -110,6 +118,16 @@ class TrainerWait:
     """Loop time at which the wait ends even if pieces of the state still arrive."""
     on_wait: Callable[[float], None] = lambda _: None
     """Called before each part of the wait, with the loop time at which that part ends."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overtime:
+    """Lets the last state take longer than was planned, as long as the model can still be written after it."""
+
+    until: float = 0.0
+    """Loop time at which the whole checkpoint must be written."""
+    on_begin: Callable[[], None] = lambda: None
+    """Called, perhaps several times, once the planned time is up. The model buffer then has the script's last step."""
 
 
 class CheckpointWriter:
@@ -177,7 +195,7 @@ class CheckpointWriter:
             lambda: model_buffer.published_progress()[0] >= step or not self._context.attached(), timeout_s
         )
 
-    async def ask_last(self, step_s: float, state_s: float, interrupt: Interrupt | None) -> str:
+    async def ask_last(self, step_s: float, state_s: float, interrupt: Interrupt | None, overtime: Overtime) -> str:
         """Ask the trainer for its state before it ends, for the last checkpoint; return why it was not written, or ''.
 
         step_s: seconds to wait for the end of the current step. state_s: seconds until the state is written, in total.
@@ -219,7 +237,9 @@ class CheckpointWriter:
             interrupt(header.save_signal)
             await self._context.watch.until(lambda: over() or taken(), min(INTERRUPT_S, until - loop_time()))
         if taken():
-            await self._context.watch.until(over, until - loop_time())
+            began, size_before = loop_time(), await in_thread(partial(_size_bytes, self._store.trainer_folder))
+            if not await self._context.watch.until(over, max(LOOK_S, until - loop_time())):
+                await self._wait_in_overtime(model_buffer, over, overtime, began, size_before)
         if self._is_request_done(model_buffer):
             await self._find_state(model_buffer)
             await self._wait_until_published(model_buffer, until - loop_time())
@@ -230,6 +250,22 @@ class CheckpointWriter:
         if not self._can_save_state():
             return SCRIPT_ENDED
         return NOT_WRITTEN if taken() else NO_STEP_ENDED
+
+    async def _wait_in_overtime(
+        self, model_buffer: ModelBuffer, over: Callable[[], bool], overtime: Overtime, began: float, size_before: int
+    ) -> None:
+        """Wait until the state is written, or until the model needs the rest of the time at the disk's present speed.
+
+        began, size_before: the loop time when the trainer began to write, and the size of its files then.
+        """
+        loop_time, model_bytes = asyncio.get_running_loop().time, ELEMENT_BYTES * model_buffer.layout.elements
+        while (written := await in_thread(partial(_size_bytes, self._store.trainer_folder)) - size_before) > 0:
+            model_s = MODEL_MARGIN * (loop_time() - began) * model_bytes / written + MODEL_MARGIN_S
+            if loop_time() + model_s + written / DIGEST_BYTES_PER_S > overtime.until:
+                return
+            overtime.on_begin()
+            if await self._context.watch.until(over, LOOK_S):
+                return
 
     async def ask_trainer(self, wait: TrainerWait) -> str:
         """Ask the trainer for its state, for the next checkpoint; return why it was not written, or ''.

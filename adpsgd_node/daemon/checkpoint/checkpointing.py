@@ -17,7 +17,14 @@ from adpsgd_node.checkpoint.manifest import MANIFEST_FILE
 from adpsgd_node.checkpoint.models.from_model import FinishedModel, checkpoint_from_model
 from adpsgd_node.checkpoint.store import Checkpoint, Store, claim_folder
 from adpsgd_node.core.joining.adoption import RunProgress
-from adpsgd_node.daemon.checkpoint.checkpoint_writer import CheckpointWriter, Interrupt, ModelContext, TrainerWait
+from adpsgd_node.daemon.checkpoint.checkpoint_writer import (
+    MODEL_MARGIN_S,
+    CheckpointWriter,
+    Interrupt,
+    ModelContext,
+    Overtime,
+    TrainerWait,
+)
 from adpsgd_node.daemon.checkpoint.final_model_writer import FinalModelWriter
 from adpsgd_node.daemon.checkpoint.restore import Restorer
 from adpsgd_node.daemon.config.settings import CheckpointConfig
@@ -245,19 +252,22 @@ class Checkpointing:
         """Seconds that the last checkpoint took, without the wait for the trainer's state; NaN before the first."""
         return self._writer.seconds
 
-    async def ask_last(self, step_s: float, state_s: float, interrupt: Interrupt | None) -> str:
+    async def ask_last(self, step_s: float, state_s: float, interrupt: Interrupt | None, overtime: Overtime) -> str:
         """Ask the trainer for its last state, as `CheckpointWriter.ask_last`; return why it was not written, or ''."""
         loop_time = asyncio.get_running_loop().time
         began = loop_time()
         try:
-            async with asyncio.timeout(state_s):
+            # A checkpoint that is under way has a state, too, and ends sooner than a new one would.
+            async with asyncio.timeout(max(state_s, overtime.until - began - MODEL_MARGIN_S)):
                 await self._busy.acquire()
         except TimeoutError:
             return "another checkpoint was being written"
         try:
             await self._recreate_folder()
             waited_s = loop_time() - began
-            return await self._writer.ask_last(step_s - waited_s, state_s - waited_s, interrupt)
+            has_time_again = loop_time() + 2 * state_s < overtime.until
+            spent_s = 0.0 if has_time_again else waited_s
+            return await self._writer.ask_last(step_s - spent_s, state_s - spent_s, interrupt, overtime)
         except OSError as error:
             return error.strerror or str(error)
         finally:

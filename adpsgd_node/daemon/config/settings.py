@@ -531,8 +531,9 @@ class NodeConfig:
     `allreduce` needs `--insecure`."""
     seed: _RandomSeed = 0
     """Seed of the daemon's random choices, such as partners, not of the script's. The node's name is mixed in."""
-    drain_timeout_s: Seconds = 30.0
-    """Seconds for ending the script, a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`."""
+    drain_timeout_s: Seconds = 0.0
+    """Seconds for ending the script, a last exchange and a checkpoint after SIGTERM or `adpsgd-node drain`. With 0, the
+    node takes 30 s, or as long as a large model's checkpoint needs."""
     unfinished_exit_code: int = UNFINISHED_EXIT_CODE
     """Exit code of a node that is stopped before it has finished the run, as by SIGTERM or `adpsgd-node drain`, 0 to
     125. It tells a scheduler to start the node again."""
@@ -577,7 +578,7 @@ class NodeConfig:
             raise SettingError("max_shard_size", self.max_shard_size, "0 for one file, or 1KB to 1024GiB, such as 5GB")
         _check_range("seed", self.seed, 0, MAX_SEED)
         _check_range("unfinished_exit_code", self.unfinished_exit_code, 0, MAX_EXIT_CODE)
-        _check_range("drain_timeout_s", self.drain_timeout_s, 1, MAX_WAIT_S)
+        _check_range("drain_timeout_s", self.drain_timeout_s or 1, 1, MAX_WAIT_S)
 
     def _check_world(self) -> None:
         """Raise `SettingError` unless `world_size` and the network settings fit the algorithm."""

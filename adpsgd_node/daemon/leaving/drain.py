@@ -4,7 +4,8 @@
     BEST MODEL ------------------------------------------'        a peer fetches it meanwhile, if the run keeps one
 
 Each stage has a deadline (`core.ending.leaving`), so later stages can use the time that earlier ones did not need. A
-stage that misses its deadline is cancelled and reported; the stages after it still run.
+stage that misses its deadline is cancelled and reported; the stages after it still run. A large optimizer state may
+take most of the time, so RECONCILE and EXCHANGE then run while the trainer still writes.
 
 `ScriptEnding` ends the training script: first by `node.should_stop`, then by SIGTERM, finally by SIGKILL.
 
@@ -25,19 +26,28 @@ from dataclasses import dataclass
 import numpy as np
 
 from adpsgd_node.core.ending.leaving import (
+    END_SHARE,
     LOOP_SHARE,
     PAUSES,
+    SLACK_S,
     TERM_SHARE,
     TRAINER,
     LeavingTimes,
     enough_s,
-    plan_leaving,
+    own_total_s,
+    plan_longer,
 )
 from adpsgd_node.core.exchange.encoding import Encoding
 from adpsgd_node.core.exchange.frame import Outcome
 from adpsgd_node.core.membership.member import HOLDING, Member, Phase
 from adpsgd_node.core.relay import call_address, callees
-from adpsgd_node.daemon.checkpoint.checkpoint_writer import NO_SCRIPT, NO_STEP_ENDED, NOT_WRITTEN, SCRIPT_ENDED
+from adpsgd_node.daemon.checkpoint.checkpoint_writer import (
+    NO_SCRIPT,
+    NO_STEP_ENDED,
+    NOT_WRITTEN,
+    SCRIPT_ENDED,
+    Overtime,
+)
 from adpsgd_node.daemon.checkpoint.checkpointing import ASSUMED_BYTES_PER_S
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.node import DaemonNode
@@ -128,13 +138,16 @@ class Drain:
         self._steps_ended = node.trainer_state is TrainerState.SETTLING
         """Whether the trainer had made its last step, and waited for the run's final model."""
         self._trainer_stopped = asyncio.Event()
+        self._has_last_model = asyncio.Event()
+        """Set once no further step changes the model: the trainer has stopped, or is busy with a large state."""
         self._context = context
         self._log = EventLog("drain")
         self._began = asyncio.get_running_loop().time()
         self._total_s = stop.left_s()
         self._needs = estimate_leaving_times(node, context.peers(), self._began)
         """How long each part of leaving is likely to take."""
-        self._plan = plan_leaving(self._total_s, self._needs)
+        self._usual_s = max(self._total_s - stop.extension_s, min(self._total_s, SLACK_S))
+        self._plan = plan_longer(self._total_s, self._usual_s, self._needs)
         """Deadlines of the stages, in seconds from `_began`."""
         self._missing_state_reason = NO_SCRIPT
         """Why the last checkpoint has no optimizer state."""
@@ -197,19 +210,28 @@ class Drain:
         return ""
 
     async def _stages_in_turn(self) -> None:
-        await self._stage(self._plan.trainer_s, self._stop_trainer, "the script did not stop training in time")
-        self._trainer_stopped.set()
-        self._context.leave_samples()
-        await self._stage(self._plan.reconcile_s, self._reconcile, "averaging with other nodes was interrupted")
-        if self._has_new_steps():
-            await self._stage(
-                self._plan.exchange_s, self._exchange, "no other node has this node's last training steps"
-            )
+        exchanges = asyncio.create_task(self._last_exchanges(), name="last exchanges")
+        try:
+            await self._stage(self._plan.checkpoint_s, self._stop_trainer, "the script did not stop training in time")
+            self._trainer_stopped.set()
+            self._context.leave_samples()
+            self._has_last_model.set()
+            await exchanges
+        finally:
+            exchanges.cancel()
         is_kept = self._phase_before is Phase.FINISHED and self._node.training.result is not None
         if self._node.training.has_model and not (self._node.training.poison or is_kept):
             await self._stage(self._plan.checkpoint_s, self._checkpoint, "no checkpoint was written")
         tidy_s = self._left_s(self._plan.tidy_s)
         await self._end_script(tidy_s, self._left_s(self._plan.kill_s) - tidy_s)
+
+    async def _last_exchanges(self) -> None:
+        await self._has_last_model.wait()
+        await self._stage(self._plan.reconcile_s, self._reconcile, "averaging with other nodes was interrupted")
+        if self._has_new_steps():
+            await self._stage(
+                self._plan.exchange_s, self._exchange, "no other node has this node's last training steps"
+            )
 
     async def _stage(self, until_s: float, work: Callable[[float], Awaitable[str]], failure: str) -> None:
         """Run one stage until its deadline, and record `failure` with the reason if it fails.
@@ -228,11 +250,13 @@ class Drain:
         """Return the seconds until a deadline of the plan."""
         return max(0.0, self._began + until_s - asyncio.get_running_loop().time())
 
-    async def _stop_trainer(self, until_s: float) -> str:
+    async def _stop_trainer(self, _until_s: float) -> str:
         """Stage TRAINER: have the trainer write its state, and stop training."""
         if not self._steps_ended:
             await self._keep_trainer_state()
-        if not await self._end_trainer(min(self._left_s(until_s), TRAINER * self._total_s)):
+        # A script that is still writing does not stop by itself, and the model needs the time that is left.
+        least_s = SLACK_S if self._missing_state_reason else END_SHARE * self._usual_s
+        if not await self._end_trainer(max(least_s, min(self._left_s(self._plan.trainer_s), TRAINER * self._usual_s))):
             return "its process may still run"
         model_buffer = self._node.training.model_buffer
         if model_buffer is not None and self._node.trainer_state is TrainerState.NONE:
@@ -248,7 +272,9 @@ class Drain:
             self._missing_state_reason = "the script had not finished a step yet"
             return
         interrupt = self._interrupt if self._context.may_interrupt_step else None
-        why = await node.checkpointing.ask_last(self._left_s(plan.step_s), self._left_s(plan.state_s), interrupt)
+        overtime = Overtime(self._began + plan.checkpoint_s, self._has_last_model.set)
+        step_s, state_s = self._left_s(plan.step_s), self._left_s(plan.state_s)
+        why = await node.checkpointing.ask_last(step_s, state_s, interrupt, overtime)
         self._missing_state_reason = self._explain_missing_state(why)
 
     def _interrupt(self, number: int) -> None:
@@ -397,6 +423,11 @@ class Drain:
                 "script save its optimizer state first"
             )
         return ""
+
+
+def own_limit_s(node: DaemonNode) -> float:
+    """Return the time for leaving if the user has given none."""
+    return own_total_s(estimate_leaving_times(node, (), asyncio.get_running_loop().time()))
 
 
 def estimate_leaving_times(node: DaemonNode, peers: Sequence[Member], now: float) -> LeavingTimes:

@@ -21,6 +21,7 @@ from adpsgd_node.config import (
 )
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
+from adpsgd_node.daemon.leaving.drain import own_limit_s
 from adpsgd_node.daemon.leaving.finished_run import confirm_finished_with_peers
 from adpsgd_node.daemon.lifecycle.hosted_training import HostedTraining
 from adpsgd_node.daemon.lifecycle.monitoring import Monitoring
@@ -317,7 +318,7 @@ class ScriptRunner:
     ) -> tuple[ModelBuffer, Attached]:
         """Attach a trainer by `attach`, the callback of `TrainerHost`, and note from which step it goes on."""
         model_buffer, attached = attach(frame)
-        model_buffer.header.drain_timeout_s = self._config.drain_timeout_s
+        model_buffer.header.drain_timeout_s = self._config.drain_timeout_s or own_limit_s(training.node)
         training.monitoring.hang_detector.begin(model_buffer.header.step)
         self._steps_before = model_buffer.header.step
         return model_buffer, attached

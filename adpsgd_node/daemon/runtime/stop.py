@@ -7,6 +7,8 @@ import os
 import signal
 from collections.abc import Callable
 
+from adpsgd_node.core.ending.leaving import USUAL_TOTAL_S
+
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """Signals that are meant for the script. Batch systems such as Slurm send them before a job's time is up."""
@@ -33,7 +35,7 @@ class Stop:
     def __init__(
         self, timeout_s: float, *, notify: Callable[[], None], kill: Callable[[int], None], same_signal_s: float = 0.0
     ) -> None:
-        """timeout_s: time limit for leaving. notify: called at each request.
+        """timeout_s: time limit for leaving; 0 lets the node choose one. notify: called at each request.
 
         kill: kills the script at a third signal; it gets the code with which this process then exits.
         same_signal_s: a signal this soon after the first signal counts as the same one. A script that started this
@@ -47,6 +49,10 @@ class Stop:
         """The first request, for the log: a signal's name or a command."""
         self.exit_code = 0
         """Exit code that the signals ask for; 0: none does."""
+        self.own_limit_s: Callable[[], float] = lambda: USUAL_TOTAL_S
+        """Returns the time limit if the user has given none."""
+        self.extension_s = 0.0
+        """By how much that limit is longer than the usual one."""
         self._timeout_s = timeout_s
         self._deadline = 0.0
         self._same_signal_s = same_signal_s
@@ -73,9 +79,11 @@ class Stop:
         Returns the seconds that remain.
         """
         now = asyncio.get_running_loop().time()
-        deadline = now + (timeout_s or self._timeout_s)
+        given_s = timeout_s or self._timeout_s
         if not self.asked:
-            self.asked, self.cause, self._deadline = True, cause, deadline
+            limit_s = given_s or self.own_limit_s()
+            self.asked, self.cause, self._deadline = True, cause, now + limit_s
+            self.extension_s = 0.0 if given_s else limit_s - USUAL_TOTAL_S
             self._notify()
         return max(0.0, self._deadline - now)
 

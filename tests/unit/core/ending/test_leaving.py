@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.ending.leaving import LeavingTimes, enough_s, plan_leaving
+from adpsgd_node.core.ending.leaving import LeavingTimes, enough_s, own_total_s, plan_leaving, plan_longer
 
 QUICK = {"exchange_s": 0.1, "checkpoint_s": 0.2}
 
@@ -89,3 +89,10 @@ def test_the_time_that_is_proposed_is_enough_and_not_far_more(step_s: float, sta
 
 def test_no_endless_time_is_proposed() -> None:
     assert enough_s(30.0, LeavingTimes(step_s=1e9)) == 86400.0
+
+
+def test_a_large_model_gets_more_time_for_its_checkpoint_but_not_for_exchanges() -> None:
+    assert own_total_s(LeavingTimes()) == own_total_s(LeavingTimes(state_s=1.0, **QUICK)) == 30.0
+    large = LeavingTimes(state_s=20.0, checkpoint_s=30.0)
+    plan = plan_longer(own_total_s(large), 30.0, large)
+    assert plan.exchange_s < 30.0 < large.state_s + large.checkpoint_s < plan.checkpoint_s
