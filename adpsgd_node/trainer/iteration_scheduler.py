@@ -1,6 +1,8 @@
 """Decide which iterations of a script are real and which are dry, from the script's position and the run's progress.
 
 Plain loops (`auto/pace`) and Trainers (`integrations`) differ only in how they find their steps and their position.
+
+Short steps are planned in *blocks*, whose steps are all real or all dry. Only the last real one has to be remembered.
 """
 
 from __future__ import annotations
@@ -10,7 +12,17 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from adpsgd_node.core.loop.pace import FAR_SPREADS, MicroBatchDraw, Turn, choose_part, choose_turn, spread_of
+from adpsgd_node.core.loop.pace import (
+    BLOCK_S,
+    FAR_SPREADS,
+    MicroBatchDraw,
+    Turn,
+    block_length,
+    choose_part,
+    choose_turn,
+    spread_of,
+)
+from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
 from adpsgd_node.trainer.dry import patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.loop import Loop
@@ -34,6 +46,8 @@ class Plan(NamedTuple):
     """The weight of each micro-batch of a divided step; empty for a whole one."""
     is_of_lanes: bool = False
     """Whether `SharedSteps` has chosen the real iterations."""
+    precedes_real: bool = False
+    """Whether this step and the next one are real steps of one block."""
 
     def weight(self, place: int) -> float:
         """Return the weight of the step's iteration with this index."""
@@ -72,6 +86,8 @@ class IterationScheduler:
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
         self._fraction = 0.5
         """The fraction of a micro-batch that rounding has left over for the next step."""
+        self._block, self._block_turn = range(0), Turn.REAL
+        """The numbers of the steps in the latest block, and what these are."""
         patches.install()
         training = loop.training
         loop.way.begin()
@@ -106,10 +122,20 @@ class IterationScheduler:
         may_divide: whether some of its micro-batches may be dry.
         first: the micro-batches at the step's start that must be real.
         """
-        loop = self._loop
+        loop, whole = self._loop, self._loop.division.whole
+        loop.training.copies.averages.reach(position)
+        if (uses := self.uses) is not None:
+            if loop.steps.made >= uses.announce_at_step:
+                uses.announce()
+            if position < uses.expected and not 0 < end < uses.expected:  # the nodes wait for each other there, too
+                end = uses.expected
+        if can_repeat and step in self._block and not loop.steps.detached:
+            return self._plan_in_block(step, position)
+        self._block = range(0)
         turn = self._turn(position, end=end, can_repeat=can_repeat)
-        whole = loop.division.whole
         self.trains_alone = loop.rank.count == 1 and not self.remembers  # ranks hear of others at different times
+        if can_repeat and not (whole or self.has_same_batches) and self._begin_block(step, position, end, turn):
+            return self._plan_in_block(step, position)
         if self.has_same_batches:
             real = self._shared.choose(step, position, may_divide=may_divide and can_repeat)
             if real is not None:
@@ -124,14 +150,30 @@ class IterationScheduler:
         self.trains_alone = False
         return Plan(turn, position, self._draw.weights(part, whole, first=first, needs_last=loop.rank.count > 1))
 
+    def _begin_block(self, step: int, position: float, end: float, turn: Turn) -> bool:
+        """Give further steps the turn of this one, if steps are short. Return whether there are any."""
+        loop, header = self._loop, self._loop.host.header
+        # Ranks and allreduce must choose alike, and a check compares dry iterations with the real ones before them.
+        may_choose = loop.rank.count == 1 and loop.stops_alone and ITERATIONS.watcher is None
+        step_s = header.step_seconds[header.step % STEP_SECONDS_ENTRIES]
+        if self.trains_alone or not (may_choose and loop.steps.made and 0 < 2 * step_s <= BLOCK_S):
+            return False
+        run, nodes = loop.run(), loop.nodes()
+        samples_left = min(end or math.inf, run.target or math.inf) - max(position, run.progress)
+        length = block_length(step_s, step, samples_left * loop.steps.scale / loop.steps.usual_samples(), nodes)
+        if length > 1 and turn is Turn.DRY:
+            length = min(length, int(self.behind(position)))
+        elif length > 1:  # in a fixed rhythm, the script's periodic work could fall on dry steps only
+            length = self._dice.randint(length // 2, length)
+        self._block, self._block_turn = range(step, step + length), turn
+        return length > 1
+
+    def _plan_in_block(self, step: int, position: float) -> Plan:
+        turn = self._block_turn
+        return Plan(turn, position, precedes_real=turn is Turn.REAL and step + 1 < self._block.stop)
+
     def _turn(self, position: float, *, end: float, can_repeat: bool) -> Turn:
         loop = self._loop
-        loop.training.copies.averages.reach(position)
-        if (uses := self.uses) is not None:
-            if loop.steps.made >= uses.announce_at_step:
-                uses.announce()
-            if position < uses.expected and not 0 < end < uses.expected:  # the nodes wait for each other there, too
-                end = uses.expected
 
         def choose() -> int:
             run = loop.run()
@@ -195,4 +237,4 @@ class IterationScheduler:
         steps.least = int(least)
 
     def begin_iteration(self, plan: Plan, weight: float) -> None:
-        ITERATIONS.begin(weight, remembers=self.remembers or bool(plan.weights))
+        ITERATIONS.begin(weight, remembers=(self.remembers and not plan.precedes_real) or bool(plan.weights))

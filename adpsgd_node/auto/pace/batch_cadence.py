@@ -135,6 +135,11 @@ class BatchCadence:
         return len(self._waiting) * this.samples // this.handed if this and this.handed and self._reads_ahead else 0
 
     @property
+    def real_step_follows(self) -> bool:
+        """Whether the step after that of the latest batch is planned to be real."""
+        return self._plan.precedes_real
+
+    @property
     def _held_ahead(self) -> int:
         """The batches that the script holds at a step, beyond those of that step."""
         return self._lag + self._fetches_early or int(self._reads_ahead)

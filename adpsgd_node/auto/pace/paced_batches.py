@@ -295,8 +295,9 @@ class PacedBatches(Batches):
         self._had_short_batch |= is_short
         if self._stream is not None:  # its batches of other nodes are whole
             is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
-        # A node that trains alone saves the time of copying. Should it get a dry step, any batch of the pass will do.
-        is_needed = not (self._scheduler.trains_alone and self._has_kept_whole_batch)
+        # Copying takes time. Should a dry step come against the plan, any batch of the pass will do.
+        expects_real_step = self._scheduler.trains_alone or self._cadence.real_step_follows
+        is_needed = not (expects_real_step and self._has_kept_whole_batch)
         if is_needed and not (is_short and self._copies.has_batch):
             self._copies.keep(batch)
             self._has_kept_whole_batch |= not is_short

@@ -17,6 +17,10 @@ ALLOWED_LEAD = 2.0
 """Steps by which a script may seem ahead of the run without larger parts, as news of other nodes comes late."""
 GROWTH_PER_LEAD = 0.25
 """Each further step of its lead adds so much to the script's parts."""
+BLOCK_S = 0.05
+"""Short steps are planned in blocks of at most this time. News of other nodes comes no sooner."""
+BLOCK_SHARE = 0.02
+"""The run advances by at most this part of its steps so far during a block, so that no schedule is much too late."""
 
 
 class Turn(enum.IntEnum):
@@ -55,6 +59,15 @@ def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = Tr
         return Turn.DRY
     chance = 0.5 / spread if steps == spread else 1 / (steps + 0.5)
     return Turn.REAL if draw < chance else Turn.DRY
+
+
+def block_length(step_s: float, step: int, steps_left: float, nodes: int) -> int:
+    """Return the most steps that may be planned at once.
+
+    step_s: the time of a real step. step: the script's steps so far.
+    steps_left: those that the run has left until the nodes wait for each other, as at the end of an epoch.
+    """
+    return max(1, int(min(BLOCK_S / step_s, BLOCK_SHARE * step / nodes, steps_left / (FAR_SPREADS * nodes))))
 
 
 def choose_part(wanted: float, whole: int, lead: float, steps_left: float) -> float:

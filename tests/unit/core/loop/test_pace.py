@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from adpsgd_node.core.loop.pace import Turn, choose_part, choose_turn
+from adpsgd_node.core.loop.pace import Turn, block_length, choose_part, choose_turn
 
 
 def test_a_script_that_is_level_trains_and_one_that_is_far_behind_does_not():
@@ -34,3 +34,11 @@ def test_a_lead_is_made_up_for_before_the_scripts_end():
 
 def test_a_node_that_trains_alone_first_gets_level_with_the_run():
     assert [choose_turn(1, 1, 0.0, can_repeat=can_repeat) for can_repeat in (True, False)] == [Turn.DRY, Turn.IDLE]
+
+
+def test_a_block_is_short_beside_the_clock_the_run_so_far_and_what_is_left():
+    assert block_length(0.001, 100_000, math.inf, 2) == 50
+    assert block_length(0.1, 100_000, math.inf, 2) == 1
+    assert block_length(0.001, 1000, math.inf, 2) == 10
+    assert block_length(0.001, 100_000, 80, 2) == 10
+    assert block_length(0.001, 100_000, -3, 2) == 1

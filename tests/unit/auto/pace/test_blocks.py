@@ -1,0 +1,54 @@
+"""Short steps are planned in blocks, of which only the last real step is remembered."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from support.watched_script import run_script
+
+pytestmark = pytest.mark.extended
+
+SIZE, EPOCHS = 600, 3
+STEPS = SIZE * EPOCHS
+SCRIPT = """
+from adpsgd_node.trainer import iteration_scheduler
+from adpsgd_node.core.loop import pace
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+iteration_scheduler.BLOCK_S = pace.BLOCK_S = 1000.0  # so that the machine's speed does not matter
+
+def ahead(loader):
+    held = []
+    for batch in loader:
+        yield from held
+        held = [batch]
+    yield from held
+
+loader = DataLoader(range({size}), 1, shuffle=True)
+for epoch in range({epochs}):
+    for rows in {read}:
+        backward(rows)
+        note([ITERATIONS.is_dry, ITERATIONS.calls.remembers if ITERATIONS.is_on else False, model.bias.grad.item()])
+        update()
+"""
+
+
+@pytest.mark.parametrize("read", ["loader", "ahead(loader)"])
+def test_dry_steps_repeat_the_end_of_a_block(tmp_path: Path, read: str) -> None:
+    source = SCRIPT.format(size=SIZE, epochs=EPOCHS, read=read)
+    outcome = run_script(tmp_path, source, size=SIZE, epochs=EPOCHS)
+    assert (outcome.steps, outcome.warnings) == (STEPS, [])
+    assert len(outcome.rows) == pytest.approx(STEPS / 2, abs=2 * EPOCHS)
+    assert outcome.forwards <= len(outcome.rows) + 4 * EPOCHS, "no dry step is computed"
+    assert {gradient for _, _, gradient in outcome.notes} == {1.0}
+
+    late = outcome.notes[SIZE:]
+    remembered = [remembers for is_dry, remembers, _ in late if not is_dry]
+    assert sum(remembered) < len(remembered) / 2
+    assert max(len(list(block)) for is_dry, block in itertools.groupby(note[0] for note in late) if not is_dry) < 60
+    for period in (2, 3, 4):
+        real = Counter(step % period for step, (is_dry, _, _) in enumerate(late) if not is_dry)
+        assert min(real.values()) > 0.7 * len(remembered) / period, "periodic work gets its share of real steps"
