@@ -16,9 +16,9 @@ from adpsgd_node.ids import NodeId
 
 AWAY_S = 3.0
 """A shorter absence does not count: a busy machine is suspected now and then."""
-MUCH = 0.05
+MIN_MISSED_FRACTION = 0.05
 """Part of the training so far that a stale model has missed."""
-HARDLY = 0.1
+MAX_TRAINED_FRACTION = 0.1
 """Part of an average node's samples that a stale node has trained at most while it was away."""
 MAX_PASSED_ON = 64
 """Most stale peers that a node names when it sends its model."""
@@ -139,9 +139,9 @@ class Ages:
         missed = self.seen - absence.seen
         verdict = absence.verdict
         if verdict is None:
-            if now - absence.since < AWAY_S or missed <= MUCH * self.seen:
+            if now - absence.since < AWAY_S or missed <= MIN_MISSED_FRACTION * self.seen:
                 return FRESH
-            hardly = int(HARDLY * missed / max(1, self._training))
+            hardly = int(MAX_TRAINED_FRACTION * missed / max(1, self._training))
             verdict = Staleness(absence.seen + missed // 2 + 1, absence.trained + hardly + 1)
         return verdict if self._progress.of(peer).samples < verdict.trained_below else FRESH
 

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from adpsgd_node.core.loop.steps import Meaning
+from adpsgd_node.core.loop.steps import StepUnit
 from adpsgd_node.model_buffer.header import DataParallelRank
 from adpsgd_node.trainer.data.order import ALONE, length_of, order_of
 from adpsgd_node.trainer.drivers.framework import TrainerDriver
@@ -120,7 +120,7 @@ class ScriptLimit:
         """
         self._loop = loop
         if by_steps and steps:
-            loop.set_meaning(Meaning.LIKELY_REFERENCE, steps, has_epoch_limit=most_samples > 0)
+            loop.set_step_unit(StepUnit.REFERENCE_BATCH, steps, has_epoch_limit=most_samples > 0)
         self._given_steps, self._by_steps = steps, by_steps
         self._of_steps, self._of_own_steps = loop.in_samples(steps), loop.steps.samples_at(steps, 1.0)
         self._most_samples = max(most_samples, self._of_own_steps) if most_samples else math.inf

@@ -52,7 +52,7 @@ class PacedCount:
     def run_count(self) -> int:
         """Return the count of a Trainer that is level with the run."""
         run = self._loop.run()
-        return self.head_start + self._loop.steps.steps_at(run.progress - run.unearned, 1.0)
+        return self.head_start + self._loop.steps.steps_at(run.progress - run.pending_extra, 1.0)
 
     def last_count(self) -> int:
         """Return the count at the end of the training, which may change with the run's target; 0 if it has no end."""

@@ -22,7 +22,7 @@ from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback, 
 from adpsgd_node.checkpoint.models.best_file import BEST_FILE, read_best
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.pace import LEAST_SPREAD
-from adpsgd_node.core.loop.steps import Meaning, RunSteps
+from adpsgd_node.core.loop.steps import RunSteps, StepUnit
 from adpsgd_node.integrations.common import (
     OwnBestWarning,
     ScriptLimit,
@@ -343,7 +343,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
             return
         made_by_trainer = _warm_up(scheduler) == args.get_warmup_steps(written_for)
         if made_by_trainer:  # then `warmup_steps` are steps of the reference batch, even in a training by epochs
-            self._loop.set_meaning(Meaning.LIKELY_REFERENCE)
+            self._loop.set_step_unit(StepUnit.REFERENCE_BATCH)
 
         def fit(one: Any, steps: int) -> None:
             fit_length(one, steps, args.get_warmup_steps(steps) if made_by_trainer else None)

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import torch
 from transformers.trainer import Trainer
 
-from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.pace import StepKind
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.integrations.paced_count import PacedCount
 from adpsgd_node.integrations.transformers_division import counts_own_calls, methods_of_step, offer_division
@@ -220,7 +220,7 @@ class PacedTrainer:
             self._weights = deque(map(plan.weight, range(len(samples))))
             self._dry_batches = 0 if any(self._weights) else len(samples)
             return (samples, items) if samples else self._end_epoch()
-        if plan.turn is not Turn.DRY:
+        if plan.kind is not StepKind.DRY:
             samples, items = self._real_step(plan, fetch, batches, own_count)
             if samples:
                 self._items, self._loss, self._dry_batches = items, 0.0, 0

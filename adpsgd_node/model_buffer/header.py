@@ -309,8 +309,8 @@ class Header(OrderedFields, ctypes.Union):
     """1 if no learning rate is known that suits a part of the script's steps."""
     optimizer_time = _Field(_TRAINER + 608, REAL, float)
     """The time of the script's optimizers in a step, divided by that of `accumulation` micro-batches."""
-    unearned = _Field(_TRAINER + 616, WHOLE, int)
-    """See `Run.unearned`."""
+    pending_extra = _Field(_TRAINER + 616, WHOLE, int)
+    """See `Run.pending_extra`."""
     ruled_out = _Field(_TRAINER + 632, WHOLE, RuledOut)
     """The parts of the gain that do not work with the script's optimizers."""
     gradient_sampled = _Field(_TRAINER + 640, WHOLE, int)

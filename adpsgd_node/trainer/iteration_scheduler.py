@@ -16,10 +16,10 @@ from adpsgd_node.core.loop.pace import (
     BLOCK_S,
     FAR_SPREADS,
     MicroBatchDraw,
-    Turn,
+    StepKind,
     block_length,
+    choose_kind,
     choose_part,
-    choose_turn,
     spread_of,
 )
 from adpsgd_node.model_buffer.header import STEP_SECONDS_ENTRIES
@@ -32,14 +32,14 @@ from adpsgd_node.trainer.shared_steps import SharedSteps
 LONG_CATCH_UP = 1000
 """Dry steps in a row that take so long that other nodes might wait for this node's samples."""
 
-_TURNS = tuple(Turn)
-_TURN_COUNT = len(_TURNS)
+_KINDS = tuple(StepKind)
+_KIND_COUNT = len(_KINDS)
 
 
 class Plan(NamedTuple):
     """What a node does in one step."""
 
-    turn: Turn
+    kind: StepKind
     position: float = 0.0
     """The script's position before the step."""
     weights: Sequence[float] = ()
@@ -51,19 +51,19 @@ class Plan(NamedTuple):
 
     def weight(self, place: int) -> float:
         """Return the weight of the step's iteration with this index."""
-        if self.turn is Turn.DRY:
+        if self.kind is StepKind.DRY:
             return 0.0
         return self.weights[place % len(self.weights)] if self.weights else 1.0
 
 
-DRY_STEP, WHOLE_STEP = Plan(Turn.DRY), Plan(Turn.REAL)
+DRY_STEP, WHOLE_STEP = Plan(StepKind.DRY), Plan(StepKind.REAL)
 
 
 def _plan_of_lanes(real: list[bool], position: float, *, can_repeat: bool) -> Plan:
     if not (count := sum(real)):
-        return Plan(Turn.DRY if can_repeat else Turn.IDLE, position, is_of_lanes=True)
+        return Plan(StepKind.DRY if can_repeat else StepKind.NO_OP, position, is_of_lanes=True)
     weights = [is_real * len(real) / count for is_real in real] if count < len(real) else []
-    return Plan(Turn.REAL, position, weights, is_of_lanes=True)
+    return Plan(StepKind.REAL, position, weights, is_of_lanes=True)
 
 
 class IterationScheduler:
@@ -86,7 +86,7 @@ class IterationScheduler:
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
         self._fraction = 0.5
         """The fraction of a micro-batch that rounding has left over for the next step."""
-        self._block, self._block_turn = range(0), Turn.REAL
+        self._block, self._block_kind = range(0), StepKind.REAL
         """The numbers of the steps in the latest block, and what these are."""
         patches.install()
         training = loop.training
@@ -102,7 +102,7 @@ class IterationScheduler:
         """Return the steps by which a position is behind the run; negative if it is ahead. Only rank 0 knows that."""
         run, steps = self._loop.run(), self._loop.steps
         # Extra samples that the nodes still owe will hold the run back, so the script must not pass them.
-        return (run.progress - run.unearned - position) * steps.scale / steps.usual_samples()
+        return (run.progress - run.pending_extra - position) * steps.scale / steps.usual_samples()
 
     def plan_step(
         self,
@@ -132,9 +132,9 @@ class IterationScheduler:
         if can_repeat and step in self._block and not loop.steps.detached:
             return self._plan_in_block(step, position)
         self._block = range(0)
-        turn = self._turn(position, end=end, can_repeat=can_repeat)
+        kind = self._choose_kind(position, end=end, can_repeat=can_repeat)
         self.trains_alone = loop.rank.count == 1 and not self.remembers  # ranks hear of others at different times
-        if can_repeat and not (whole or self.has_same_batches) and self._begin_block(step, position, end, turn):
+        if can_repeat and not (whole or self.has_same_batches) and self._begin_block(step, position, end, kind):
             return self._plan_in_block(step, position)
         if self.has_same_batches:
             real = self._shared.choose(step, position, may_divide=may_divide and can_repeat)
@@ -142,16 +142,16 @@ class IterationScheduler:
                 self.trains_alone = False
                 return _plan_of_lanes(real, position, can_repeat=can_repeat)
         can_draw_part = may_divide and whole > 0 and not self.has_same_batches
-        if turn is not Turn.REAL or not can_draw_part:
-            return Plan(turn, position)
+        if kind is not StepKind.REAL or not can_draw_part:
+            return Plan(kind, position)
         part = loop.on_all_ranks(lambda: self._part(position))
         if part >= whole:
-            return Plan(turn, position)
+            return Plan(kind, position)
         self.trains_alone = False
-        return Plan(turn, position, self._draw.weights(part, whole, first=first, needs_last=loop.rank.count > 1))
+        return Plan(kind, position, self._draw.weights(part, whole, first=first, needs_last=loop.rank.count > 1))
 
-    def _begin_block(self, step: int, position: float, end: float, turn: Turn) -> bool:
-        """Give further steps the turn of this one, if steps are short. Return whether there are any."""
+    def _begin_block(self, step: int, position: float, end: float, kind: StepKind) -> bool:
+        """Give further steps the kind of this one, if steps are short. Return whether there are any."""
         loop, header = self._loop, self._loop.host.header
         # Ranks and allreduce must choose alike, and a check compares dry iterations with the real ones before them.
         may_choose = loop.rank.count == 1 and loop.stops_alone and ITERATIONS.watcher is None
@@ -161,26 +161,26 @@ class IterationScheduler:
         run, nodes = loop.run(), loop.nodes()
         samples_left = min(end or math.inf, run.target or math.inf) - max(position, run.progress)
         length = block_length(step_s, step, samples_left * loop.steps.scale / loop.steps.usual_samples(), nodes)
-        if length > 1 and turn is Turn.DRY:
+        if length > 1 and kind is StepKind.DRY:
             length = min(length, int(self.behind(position)))
         elif length > 1:  # in a fixed rhythm, the script's periodic work could fall on dry steps only
             length = self._dice.randint(length // 2, length)
-        self._block, self._block_turn = range(step, step + length), turn
+        self._block, self._block_kind = range(step, step + length), kind
         return length > 1
 
     def _plan_in_block(self, step: int, position: float) -> Plan:
-        turn = self._block_turn
-        return Plan(turn, position, precedes_real=turn is Turn.REAL and step + 1 < self._block.stop)
+        kind = self._block_kind
+        return Plan(kind, position, precedes_real=kind is StepKind.REAL and step + 1 < self._block.stop)
 
-    def _turn(self, position: float, *, end: float, can_repeat: bool) -> Turn:
+    def _choose_kind(self, position: float, *, end: float, can_repeat: bool) -> StepKind:
         loop = self._loop
 
         def choose() -> int:
             run = loop.run()
             if run.ended:
-                return Turn.DRY
+                return StepKind.DRY
             if (behind := self.behind(position)) < 1:  # the usual case of a node that trains alone
-                return Turn.REAL
+                return StepKind.REAL
             # With allreduce, all nodes must choose alike.
             # Before its first real step, a script may be about to repeat what it has logged before a restart.
             is_spread = loop.stops_alone and loop.steps.made and not 0 < end <= run.progress
@@ -189,18 +189,18 @@ class IterationScheduler:
                 loop.release_samples()
             is_first_computed = not (loop.steps.made or can_repeat)
             if is_first_computed and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
-                return Turn.IDLE
+                return StepKind.NO_OP
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
-            return is_far * _TURN_COUNT + choose_turn(behind, nodes, draw, can_repeat=can_repeat)
+            return is_far * _KIND_COUNT + choose_kind(behind, nodes, draw, can_repeat=can_repeat)
 
-        is_far, number = divmod(loop.on_all_ranks(choose), _TURN_COUNT)  # one message has both for the other ranks
-        turn = _TURNS[number]
-        loop.has_fallen_behind = turn is not Turn.REAL and (loop.has_fallen_behind or bool(is_far))
-        self.remembers = turn is not Turn.REAL or loop.nodes() > 1
+        is_far, number = divmod(loop.on_all_ranks(choose), _KIND_COUNT)  # one message has both for the other ranks
+        kind = _KINDS[number]
+        loop.has_fallen_behind = kind is not StepKind.REAL and (loop.has_fallen_behind or bool(is_far))
+        self.remembers = kind is not StepKind.REAL or loop.nodes() > 1
         way = loop.way
         if way.may_change and (loop.steps.tried >= way.step_to_check or loop.host.header.cause):
             way.before_step(may_be_repeated=lambda: self.remembers, has_ranks=loop.rank.count > 1)
-        return Turn.IDLE if turn is Turn.DRY and not can_repeat else turn
+        return StepKind.NO_OP if kind is StepKind.DRY and not can_repeat else kind
 
     def _part(self, position: float) -> int:
         loop, division = self._loop, self._loop.division
@@ -216,9 +216,9 @@ class IterationScheduler:
     def begin_step(self, plan: Plan) -> None:
         """Prepare the node for a step whose first iteration begins."""
         loop, steps = self._loop, self._loop.steps
-        if plan.turn is Turn.DRY:
+        if plan.kind is StepKind.DRY:
             return
-        if plan.turn is Turn.IDLE:
+        if plan.kind is StepKind.NO_OP:
             loop.skip_step(catching_up=not steps.made)
         whole = loop.division.whole
         part = sum(map(bool, plan.weights)) if whole and len(plan.weights) == whole else whole
@@ -233,7 +233,7 @@ class IterationScheduler:
         # divides its steps takes larger parts instead.
         least = plan.position + steps.samples_at(1, self._scale)
         if part < whole:
-            least = min(least, loop.run().progress - loop.run().unearned)
+            least = min(least, loop.run().progress - loop.run().pending_extra)
         steps.least = int(least)
 
     def begin_iteration(self, plan: Plan, weight: float) -> None:

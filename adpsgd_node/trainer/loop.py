@@ -29,7 +29,7 @@ from adpsgd_node.core.assignment.data_sums import DataSums
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.pace import spread_of
 from adpsgd_node.core.loop.passes import Batch, Kind, Ledger, Pass, Passes, PassForm
-from adpsgd_node.core.loop.steps import Meaning, RunSteps, Steps
+from adpsgd_node.core.loop.steps import RunSteps, Steps, StepUnit
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.model_buffer.header import DataParallelRank, Header, count_nodes
 from adpsgd_node.resume.script_memory import MemoryHost, Point, ScriptMemory
@@ -181,7 +181,7 @@ class Loop:
         )
         self.passes = Passes(ledger, training.dataset_size or 0, _earlier_epochs.pop(training.model, 0))
         self.steps = Steps(self.passes, training.batch_size if training.batch_size > 1 else 0)
-        self.steps.meaning = Meaning.LIKELY_REFERENCE if host.target_steps else Meaning.LIKELY_OWN
+        self.steps.unit = StepUnit.REFERENCE_BATCH if host.target_steps else StepUnit.LOCAL_BATCH
         self.division = Division(self.steps, host.header, host.view, functools.partial(host.count, 0))
         self.own_batch = OwnBatch(training, self.steps, host.header, host.view)
         self.rank, self.progress, self.run = host.rank, host.progress, host.source.run
@@ -511,10 +511,10 @@ class Loop:
 
     # The steps
 
-    def set_meaning(self, meaning: Meaning, length: int = 0, *, has_epoch_limit: bool = True) -> None:
+    def set_step_unit(self, unit: StepUnit, length: int = 0, *, has_epoch_limit: bool = True) -> None:
         """Note what the script's loop shows of its numbers of steps, and convert them accordingly; see `Steps`."""
         steps = self.steps
-        steps.meaning, steps.length = meaning, steps.length or length
+        steps.unit, steps.length = unit, steps.length or length
         steps.has_epoch_limit &= has_epoch_limit
         self.compare_batch()
 
@@ -550,7 +550,7 @@ class Loop:
         """Return the step that a counter is to show, and the run's length in steps, which is 0 without a target."""
         run, steps = self.run(), self.steps
         # Extra samples that this node still owes will hold the run back, so the counter must not show them.
-        done = steps.steps_at(run.progress - run.unearned)
+        done = steps.steps_at(run.progress - run.pending_extra)
         return RunSteps(done, run.target and steps.steps_at(run.target - 1) + 1)
 
     def decide(self, decision: Callable[[], int]) -> int:

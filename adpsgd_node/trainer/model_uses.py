@@ -309,7 +309,7 @@ class ModelUses:
 
     def _steps_behind(self, position: int) -> int:
         run, steps = self._loop.run(), self._loop.steps
-        return max(0, math.ceil((run.progress - run.unearned - position) * steps.scale / steps.usual_samples()))
+        return max(0, math.ceil((run.progress - run.pending_extra - position) * steps.scale / steps.usual_samples()))
 
     @contextlib.contextmanager
     def _replacing(self) -> Iterator[None]:

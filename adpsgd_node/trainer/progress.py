@@ -150,7 +150,7 @@ class RunReader:
             if earlier >= self._earlier or done < self._heard or self.totals or count_nodes(view) > 1:
                 self._earlier = earlier
             self._heard, lag = done, self._earlier - earlier
-            self._run = Run(done + lag, target, steps, self._ended(), samples - done, view.unearned)
+            self._run = Run(done + lag, target, steps, self._ended(), samples - done, view.pending_extra)
         return self._run
 
     def forget(self) -> None:

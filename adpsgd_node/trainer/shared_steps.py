@@ -18,7 +18,7 @@ import time
 from adpsgd_node.core.assignment.lanes import LEAD_S, Lane, lanes_at
 from adpsgd_node.core.assignment.peer_heads import PeerHeads
 from adpsgd_node.core.assignment.step_lanes import lanes_of_step
-from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.pace import StepKind
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.trainer.data.order import ALONE
 from adpsgd_node.trainer.data.stream_position import REPORT_INTERVAL_S
@@ -70,7 +70,7 @@ class SharedSteps:
         if loop.rank.count > 1:
             # The last micro-batch must be real on each node, as its ranks exchange their gradients in it.
             code = loop.on_all_ranks(lambda: _code_of(self._choose(step, 1, is_behind=is_behind)))
-            return [code == Turn.REAL] if code != _USUAL else None
+            return [code == StepKind.REAL] if code != _USUAL else None
         parts = loop.division.whole if may_divide and not loop.host.header.keeps_whole else 1
         return self._choose(step, parts or 1, is_behind=is_behind)
 
@@ -107,7 +107,7 @@ class SharedSteps:
         if own.count == 1 or (is_in_last_round and not loop.stops_alone):
             return None
         most = self._samples_at(max(step, self._fastest) + own.count) if self._fastest < math.inf else math.inf
-        is_ahead = run.progress - run.unearned > most
+        is_ahead = run.progress - run.pending_extra > most
         if is_behind or is_ahead:  # other nodes have trained in this one's place
             return [False]
         lanes, _ = lanes_at(step, step, own.index, own.gifts)
@@ -168,11 +168,11 @@ class SharedSteps:
         header.own_lane.write(lane.report)
 
 
-_USUAL = len(Turn)
-"""What rank 0 tells the others in place of a `Turn` if the usual plan holds."""
+_USUAL = len(StepKind)
+"""What rank 0 tells the others in place of a `StepKind` if the usual plan holds."""
 
 
 def _code_of(real: list[bool] | None) -> int:
     if real is None:
         return _USUAL
-    return Turn.REAL if real[0] else Turn.DRY
+    return StepKind.REAL if real[0] else StepKind.DRY

@@ -87,7 +87,7 @@ class Step:
         self._is_paced = self.strategy.acts or self.emulation.is_on
         """Whether the algorithm, other ranks or an emulation have a say in when a step goes on."""
         self._extra_samples = ExtraSamples(self.loop.steps)
-        self._header.unearned = 0
+        self._header.pending_extra = 0
         self.saver.defers_last = lambda: self.loop.defers_stop
         self._is_timed, self._timed_s = False, 0.0
         """Whether this step is timed for `Header.bookkeeping_s`, and its time so far."""
@@ -178,7 +178,7 @@ class Step:
             self.emulation.exclude(self._ended_at - began)  # a dry step is no part of the next step's computing
             return
         step, samples = header.step + 1, header.samples + taken
-        extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 or header.unearned else 0
+        extra = self._extra(taken, weight) if weight < 1 or loop.steps.owed >= 1 or header.pending_extra else 0
         self._publish(step, samples)
         if header.sample_gradient != header.gradient_sampled:
             self.gradients.after_step()
@@ -245,7 +245,7 @@ class Step:
         if self.view is not self._header:  # the view of several ranks includes the step's samples already
             progress -= int(weight * taken)
         extra = self._extra_samples.of_step(taken, weight, progress)
-        self._header.unearned = self._extra_samples.unearned(run, count_nodes(self.view)) if weight < 1 else 0
+        self._header.pending_extra = self._extra_samples.pending_extra(run, count_nodes(self.view)) if weight < 1 else 0
         return extra
 
     def _position(self) -> Position:

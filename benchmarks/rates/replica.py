@@ -137,10 +137,10 @@ class Replica:
 
     def follow_run(self, run: Run) -> None:
         """Move the schedule to the run's progress."""
-        unearned = self._extra.unearned(run, len(self._case.speeds))
+        pending_extra = self._extra.pending_extra(run, len(self._case.speeds))
         self.controller.done = run.progress / run.target
         self.lead = (self.done - self.controller.done) * self._case.script.steps
-        self.done = min(1.0, max(self.done, (run.progress - unearned) / run.target))
+        self.done = min(1.0, max(self.done, (run.progress - pending_extra) / run.target))
 
     def _count_samples(self, weight: float) -> None:
         self._steps.add(samples := self.part * self._case.script.batch)

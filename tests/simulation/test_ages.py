@@ -125,7 +125,7 @@ def test_no_return_raises_the_others_loss_by_a_tenth(seed: int) -> None:
 
 
 def test_without_ages_a_return_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(age, "MUCH", 2.0)
+    monkeypatch.setattr(age, "MIN_MISSED_FRACTION", 2.0)
     assert rise_at_return(0) > 2
 
 

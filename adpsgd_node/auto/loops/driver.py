@@ -31,7 +31,7 @@ from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.core.loop.pace import FAR_SPREADS, spread_of
 from adpsgd_node.core.loop.passes import EpochShape, Pass
 from adpsgd_node.core.loop.start import CounterEvidence, decide_start
-from adpsgd_node.core.loop.steps import Meaning
+from adpsgd_node.core.loop.steps import StepUnit
 from adpsgd_node.source.syntax import last_name
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
@@ -300,7 +300,7 @@ class PlainDriver(EpochDriver):
             loop.count_by_steps()
             if not loops.has_pass_in_each_round:
                 self.counts_steps = True
-                loop.set_meaning(Meaning.LIKELY_REFERENCE)
+                loop.set_step_unit(StepUnit.REFERENCE_BATCH)
             if self._may_have_resumed and not self._has_left_epochs:
                 self._place_by(counter, loops)
         self._counter, self._may_have_resumed = counter, False
@@ -351,8 +351,8 @@ class PlainDriver(EpochDriver):
         if self._length and self._loops and (targets or not self._loops.depth or self._loops.is_endless):
             by_epochs = self._end_of_epochs * steps.scale
             may_end_by_counter = not targets or steps.samples_at(self._length, max(1.0, steps.ratio)) <= by_epochs
-            if may_end_by_counter and (steps.meaning is Meaning.LIKELY_OWN or not steps.length):
-                loop.set_meaning(Meaning.LIKELY_REFERENCE, self._length)
+            if may_end_by_counter and (steps.unit is StepUnit.LOCAL_BATCH or not steps.length):
+                loop.set_step_unit(StepUnit.REFERENCE_BATCH, self._length)
             targets.append(self._samples_at_length(position.samples - self.cadence.ahead))
         earlier, self.inferred_target = self.inferred_target, min(targets, default=0)
         if not loop.host.target_steps and (self.inferred_target or earlier):

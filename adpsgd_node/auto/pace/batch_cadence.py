@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
-from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.pace import StepKind
 from adpsgd_node.core.loop.passes import USUAL_READ_AHEAD, Pass
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
@@ -101,7 +101,7 @@ class BatchCadence:
         self._waiting = deque[_Batch]()
         self._entered: _Batch | None = None
         """The batch of the present iteration, until its backward pass."""
-        self._plan, self._planned_at = Plan(Turn.REAL), 0
+        self._plan, self._planned_at = Plan(StepKind.REAL), 0
         """The plan of the latest batch, and the number of that plan's first batch."""
         self._pass_began = self._step_began = 0
         """The numbers of the first batches of the present pass and step."""
@@ -173,7 +173,7 @@ class BatchCadence:
             return
         if this.handed == 1:
             this.first_plan = self._plan_first_step(this)
-            if this.first_plan.turn is Turn.IDLE:  # the buffers must be kept before the forward pass
+            if this.first_plan.kind is StepKind.NO_OP:  # the buffers must be kept before the forward pass
                 self._scheduler.begin_step(this.first_plan)
         self._entered = None
         self._scheduler.begin_iteration(this.first_plan, this.first_plan.weight(0))
@@ -184,7 +184,7 @@ class BatchCadence:
 
     def _plan_first_step(self, this: ScriptPass) -> Plan:
         if self._accumulation.backwards:  # the step has begun in the pass before
-            return Plan(Turn.IDLE if self._plan.turn is Turn.DRY else self._plan.turn, self._plan.position)
+            return Plan(StepKind.NO_OP if self._plan.kind is StepKind.DRY else self._plan.kind, self._plan.position)
         fits = this.length is None or this.length >= self._step_batches
         may_divide = fits and self._knows_lag and this is not self._collecting
         return self._scheduler.plan(can_repeat=False, may_divide=may_divide, first=self._lead)
@@ -194,7 +194,7 @@ class BatchCadence:
 
         lead: the batches that the script usually fetches before the first backward pass of a pass; 0 if not known.
         """
-        this.first_plan = Plan(Turn.REAL, self._position.samples)
+        this.first_plan = Plan(StepKind.REAL, self._position.samples)
         self._adopt(this)
         # Until the lag is known, a thread's next batches seem to be of this step, but a later step trains on them.
         if not self._loop.restored.by_script and self._loop.run().progress:
@@ -332,7 +332,7 @@ class BatchCadence:
             plan = DRY_STEP if prefers_last_copy and can_repeat and self._ends_long_pass() else None
             plan = plan or self._plan_step(can_repeat=can_repeat)
             if can_repeat and most_copies < (self._step_batches or 1):
-                plan = Plan(Turn.REAL, plan.position)
+                plan = Plan(StepKind.REAL, plan.position)
             self._plan, self._planned_at = plan, number
         weight = self._plan.weight(number - self._planned_at)
         if not weight and self._fetches > self._usual_fetches + self._lag:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from adpsgd_node.auto.pace.batch_order import BatchOrder
 from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.config import auto_options
-from adpsgd_node.core.loop.pace import Turn
+from adpsgd_node.core.loop.pace import StepKind
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.drawn_generators import DrawnGenerators
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
@@ -26,7 +26,7 @@ class StepCadence:
         self.step_was_skipped = step_was_skipped
         self._loop, self._scheduler = loop, scheduler
         self._accumulation = scheduler.accumulation
-        self._plan = Plan(Turn.REAL)
+        self._plan = Plan(StepKind.REAL)
         # The script's generators must then give all nodes the same order.
         has_order = bool(auto_options().batches) or loop.way.is_backward_only
         self._generators = DrawnGenerators(seed_of(loop.host.seed, loop.progress().samples), are_needed=not has_order)

@@ -23,11 +23,11 @@ BLOCK_SHARE = 0.02
 """The run advances by at most this part of its steps so far during a block, so that no schedule is much too late."""
 
 
-class Turn(enum.IntEnum):
+class StepKind(enum.IntEnum):
     """What a node does in one step of its script."""
 
     DRY = 0
-    IDLE = 1
+    NO_OP = 1
     """The step is computed, as nothing can be repeated yet, but it changes nothing."""
     REAL = 2
 
@@ -37,7 +37,7 @@ def spread_of(nodes: int) -> int:
     return max(LEAST_SPREAD, nodes)
 
 
-def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = True) -> Turn:
+def choose_kind(behind: float, nodes: int, draw: float, *, can_repeat: bool = True) -> StepKind:
     """Return what a node does in its next step.
 
     The next real step is a random point between the script's position and the run's progress, rounded to a step. So
@@ -50,15 +50,15 @@ def choose_turn(behind: float, nodes: int, draw: float, *, can_repeat: bool = Tr
     """
     steps = int(behind)
     if steps < 1:
-        return Turn.REAL
+        return StepKind.REAL
     if nodes == 1:  # the script catches up after a restart, and then has each step of one machine
-        return Turn.DRY if can_repeat else Turn.IDLE
+        return StepKind.DRY if can_repeat else StepKind.NO_OP
     if not can_repeat:
-        return Turn.IDLE if steps > FAR_SPREADS * spread_of(nodes) else Turn.REAL
+        return StepKind.NO_OP if steps > FAR_SPREADS * spread_of(nodes) else StepKind.REAL
     if steps > (spread := spread_of(nodes)):
-        return Turn.DRY
+        return StepKind.DRY
     chance = 0.5 / spread if steps == spread else 1 / (steps + 0.5)
-    return Turn.REAL if draw < chance else Turn.DRY
+    return StepKind.REAL if draw < chance else StepKind.DRY
 
 
 def block_length(step_s: float, step: int, steps_left: float, nodes: int) -> int:

@@ -46,7 +46,7 @@ class Run(NamedTuple):
 
     With several nodes, a sample may count less than one toward the progress; see `steps.ExtraSamples`.
     """
-    unearned: int = 0
+    pending_extra: int = 0
     """The part of `progress` that the nodes have yet to declare as extra. Counters and schedules leave it out."""
 
 

@@ -241,8 +241,8 @@ class SchedulerCalls:
         declared, self._extra = steps.extra - self._extra, steps.extra
         if (others := steps.of_others(run) - self._others) < 0:
             # A schedule that is ahead of the run waits, but only for the script's own extra samples: `of_others` also
-            # dips while the daemon lags behind. The schedule does not wait for unearned samples.
-            allowed = run.unearned + int(AHEAD_STEPS * steps.divisor * steps.samples / (steps.made or 1))
+            # dips while the daemon lags behind. The schedule does not wait for pending_extra samples.
+            allowed = run.pending_extra + int(AHEAD_STEPS * steps.divisor * steps.samples / (steps.made or 1))
             others = min(0, max(-declared, others + allowed)) if declared else 0
         self._clock, self._others = self._clock + batches, self._others + others
         if passes.surplus != self._surplus:

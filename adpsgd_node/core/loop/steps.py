@@ -4,7 +4,7 @@ A run counts the samples of all nodes, while schedules and frameworks count the 
 between the two. `ExtraSamples` finds the part of each step's samples that does not advance the run.
 
 A node's batch may differ from the run's *reference* batch (`core/reference.py`). The script's numbers of steps then
-mean steps of either; see `Meaning`.
+mean steps of either; see `StepUnit`.
 
 A *no-op step* changes nothing and adds no samples. With such steps, a script gets through the passes (iterations over
 its loader) of epochs that the run has trained already; see `passes.py`.
@@ -34,12 +34,12 @@ class RunSteps:
     """Whether it is only assumed that the scheduler which gets these values counts steps."""
 
 
-class Meaning(enum.Enum):
+class StepUnit(enum.Enum):
     """Whether the script's numbers of steps are of the reference batch or of its own, judging by its loop alone."""
 
-    LIKELY_OWN = enum.auto()
+    LOCAL_BATCH = enum.auto()
     """The loop counts epochs, so its schedule is usually derived from `len(loader)`."""
-    LIKELY_REFERENCE = enum.auto()
+    REFERENCE_BATCH = enum.auto()
     """The loop counts steps, whose number is usually a constant."""
 
 
@@ -83,7 +83,7 @@ class Steps:
         """Extra samples that wait for news of the other nodes' progress, and the fraction that rounding has left."""
         self.length = 0
         """The length of the script's loop, or else of its schedule, if the script gives that in steps; otherwise 0."""
-        self.meaning = Meaning.LIKELY_OWN
+        self.unit = StepUnit.LOCAL_BATCH
         self.has_epoch_limit = True
         """Whether the script may end after a number of passes over its loader."""
         self.ratio = 1.0
@@ -116,7 +116,7 @@ class Steps:
         counts_reference: whether the script's `length` shows that it means such steps; None if it shows nothing.
         """
         if counts_reference is None:
-            counts_reference = self.meaning is Meaning.LIKELY_REFERENCE
+            counts_reference = self.unit is StepUnit.REFERENCE_BATCH
         self.ratio, self.scale, self._reference_epoch_steps = ratio, ratio if counts_reference else 1.0, epoch_steps
         self.least_weight = weight if counts_reference and not self.has_epoch_limit else 1.0
 
@@ -240,7 +240,7 @@ class Steps:
         While the script skips epochs that the run has trained, the progress is taken to be at the end of the script's
         own epoch. So if the script uses different schedules in different epochs, each schedule gets its part.
         """
-        progress, shape, this = run.progress - run.unearned, self.passes.shape, self.passes.current
+        progress, shape, this = run.progress - run.pending_extra, self.passes.shape, self.passes.current
         if shape is not None and this is not None and (this.epoch + 2) * shape.size <= progress and self.skipping(run):
             progress = (this.epoch + 1) * shape.size
         own = int(self.least_weight * self.samples)
@@ -316,8 +316,8 @@ class ExtraSamples:
         steps.owed, steps.extra = steps.owed - extra, steps.extra + extra
         return extra
 
-    def unearned(self, run: Run, nodes: int) -> int:
-        """Return `Run.unearned`. The other nodes are taken to owe as much as this one, and most of a further sample.
+    def pending_extra(self, run: Run, nodes: int) -> int:
+        """Return `Run.pending_extra`. Other nodes are taken to owe as much as this one, and most of a further sample.
 
         That matters in a short run without a loader, where a sample is a whole step. Counters and schedules do not go
         back, so each moment in which the progress is too high would cost the run some steps for good.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from adpsgd_node.core.loop.finish import FinishReason
-from adpsgd_node.core.loop.steps import Meaning
+from adpsgd_node.core.loop.steps import StepUnit
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.loop import Loop
 
@@ -28,7 +28,7 @@ class NumberedSteps(EpochDriver):
         loop = self.loop
         loop.drive_by(self)
         count, step, header = loop.host.target_steps or count, -1, loop.host.header
-        loop.set_meaning(Meaning.LIKELY_REFERENCE, count, has_epoch_limit=False)
+        loop.set_step_unit(StepUnit.REFERENCE_BATCH, count, has_epoch_limit=False)
         while True:
             run, earlier = loop.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = loop.steps.place(count, run)

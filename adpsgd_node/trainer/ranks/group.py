@@ -58,7 +58,7 @@ _FIELDS = (
     "weighs_samples",
     "part",
     "divides",
-    "unearned",
+    "pending_extra",
     "ended_by_votes",
     "gain_until",
 )

@@ -79,7 +79,7 @@ class OwnBatch:
         skipping: whether the script is in an epoch that the run has trained already.
         """
         steps, own, view = self._steps, self._own, self._view
-        known = bytes(view.reference_words), view.weighs_samples, steps.length, steps.meaning, steps.has_epoch_limit
+        known = bytes(view.reference_words), view.weighs_samples, steps.length, steps.unit, steps.has_epoch_limit
         if own.batch and (own, known) == self._known:
             return False
         reference = view.reference
@@ -92,7 +92,7 @@ class OwnBatch:
                 steps.batch_size = batch
         if steps.length and not own.steps:
             own = own._replace(steps=steps.length)
-        inputs = own, batch, reference, self._view.weighs_samples, steps.meaning, steps.has_epoch_limit
+        inputs = own, batch, reference, self._view.weighs_samples, steps.unit, steps.has_epoch_limit
         self._known = own, known
         if inputs == self._inputs:
             return False

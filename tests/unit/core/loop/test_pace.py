@@ -4,20 +4,20 @@ import math
 
 import pytest
 
-from adpsgd_node.core.loop.pace import Turn, block_length, choose_part, choose_turn
+from adpsgd_node.core.loop.pace import StepKind, block_length, choose_kind, choose_part
 
 
 def test_a_script_that_is_level_trains_and_one_that_is_far_behind_does_not():
-    assert {choose_turn(behind, 4, 0.999) for behind in (-3, 0, 0.9)} == {Turn.REAL}
-    assert choose_turn(6, 4, 0.0) is Turn.DRY
-    assert [choose_turn(behind, 4, 0.0, can_repeat=False) for behind in (6, 21)] == [Turn.REAL, Turn.IDLE]
+    assert {choose_kind(behind, 4, 0.999) for behind in (-3, 0, 0.9)} == {StepKind.REAL}
+    assert choose_kind(6, 4, 0.0) is StepKind.DRY
+    assert [choose_kind(behind, 4, 0.0, can_repeat=False) for behind in (6, 21)] == [StepKind.REAL, StepKind.NO_OP]
 
 
 def test_the_real_step_is_a_random_point_of_the_spread_rounded_to_a_step():
     chances, left = [], 1.0
     for behind in range(5, -1, -1):
-        turns = [choose_turn(behind, 4, (draw + 0.5) / 3150) for draw in range(3150)]
-        chances.append(left * turns.count(Turn.REAL) / len(turns))
+        turns = [choose_kind(behind, 4, (draw + 0.5) / 3150) for draw in range(3150)]
+        chances.append(left * turns.count(StepKind.REAL) / len(turns))
         left -= chances[-1]
     assert chances == pytest.approx([0.1, 0.2, 0.2, 0.2, 0.2, 0.1])
 
@@ -33,7 +33,10 @@ def test_a_lead_is_made_up_for_before_the_scripts_end():
 
 
 def test_a_node_that_trains_alone_first_gets_level_with_the_run():
-    assert [choose_turn(1, 1, 0.0, can_repeat=can_repeat) for can_repeat in (True, False)] == [Turn.DRY, Turn.IDLE]
+    assert [choose_kind(1, 1, 0.0, can_repeat=can_repeat) for can_repeat in (True, False)] == [
+        StepKind.DRY,
+        StepKind.NO_OP,
+    ]
 
 
 def test_a_block_is_short_beside_the_clock_the_run_so_far_and_what_is_left():

@@ -171,13 +171,13 @@ def test_a_schedule_stops_at_the_end_of_the_run():
     assert calls.where(run).done == 14
 
 
-@pytest.mark.parametrize("unearned", [0, 10])
-def test_a_schedule_waits_for_extra_samples_that_no_other_node_makes_up_for_any_more(unearned):
+@pytest.mark.parametrize("pending_extra", [0, 10])
+def test_a_schedule_waits_for_extra_samples_that_no_other_node_makes_up_for_any_more(pending_extra):
     steps, progress = new_steps(), 50  # of a node that has stopped
     calls, extras = SchedulerCalls(steps, Run(), own_position=0), ExtraSamples(steps)
     for _ in range(40):
         progress += step(steps, 8) - extras.of_step(1, 0.5, progress)
-        calls.called(run := Run(progress, 200, 50 + steps.made, extra=steps.extra, unearned=unearned))
+        calls.called(run := Run(progress, 200, 50 + steps.made, extra=steps.extra, pending_extra=pending_extra))
     assert calls.where(run).done - AHEAD_STEPS == progress == 70
 
 
@@ -187,19 +187,21 @@ def test_counters_of_nodes_in_lockstep_do_not_run_ahead_of_what_was_learned():
     for learned in range(1, 40):  # four nodes with a gain of 1, which hear of each other after each step
         steps.least = counter + 1
         progress += 4 * (step(steps, 8) - extras.of_step(1, 0.25, progress))
-        counter = max(counter + 1, progress - extras.unearned(Run(progress, 150), 4))
+        counter = max(counter + 1, progress - extras.pending_extra(Run(progress, 150), 4))
         assert counter <= learned + 1
 
 
-@pytest.mark.parametrize(("declared_by_others", "unearned"), [(31 * 31, 31 + 23), (0, 32 * 31 + 23)])
-def test_the_schedule_of_the_first_node_does_not_wait_for_what_the_others_have_declared(declared_by_others, unearned):
+@pytest.mark.parametrize(("declared_by_others", "pending_extra"), [(31 * 31, 31 + 23), (0, 32 * 31 + 23)])
+def test_the_schedule_of_the_first_node_does_not_wait_for_what_the_others_have_declared(
+    declared_by_others, pending_extra
+):
     steps = Steps(Passes(Ledger(use=len, put_back=len, release=list, count=abs)), 32)
     extras = ExtraSamples(steps)
     assert extras.of_step(step(steps, 8), 1 / 32, 0) == 0  # it has heard of no other node's step
     steps.divide(1, 32)
 
     run = Run(progress=32 * 32 - declared_by_others, extra=declared_by_others)
-    assert extras.unearned(run, 32) == unearned
+    assert extras.pending_extra(run, 32) == pending_extra
 
 
 @pytest.mark.parametrize(("length", "gain", "made_up"), [(150, 1.0, 4), (150, 3.0, 0), (10_000, 1.0, 0), (0, 1.0, 0)])
