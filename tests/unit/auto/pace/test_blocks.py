@@ -52,3 +52,38 @@ def test_dry_steps_repeat_the_end_of_a_block(tmp_path: Path, read: str) -> None:
     for period in (2, 3, 4):
         real = Counter(step % period for step, (is_dry, _, _) in enumerate(late) if not is_dry)
         assert min(real.values()) > 0.7 * len(remembered) / period, "periodic work gets its share of real steps"
+
+
+COUNTING = """
+import statistics, sys
+from adpsgd_node.trainer import iteration_scheduler
+from adpsgd_node.core.loop import pace
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+iteration_scheduler.BLOCK_S = pace.BLOCK_S = 1000.0
+
+def count(frame, event, argument):
+    global calls
+    calls += event in ("call", "c_call")
+
+calls, counts = 0, ([], [])
+for step, rows in enumerate(DataLoader(torch.ones(3000, 1), 1, shuffle=True)):
+    optimizer.zero_grad()
+    model(rows).mean().backward()
+    is_dry = ITERATIONS.is_dry
+    optimizer.step()
+    sys.setprofile(None)
+    counts[is_dry].extend([calls] if calls else [])
+    bench.stepped(has_changed_model=False)
+    calls = 0
+    sys.setprofile(count if 2000 <= step < 2300 else None)
+for of_kind in counts:
+    note(statistics.median_high(of_kind or [0]))
+"""
+MOST_ADDED_TO_REAL, MOST_ADDED_TO_DRY = 310, 190
+
+
+def test_a_node_beside_another_adds_few_calls_to_real_and_dry_steps(tmp_path: Path) -> None:
+    plain, _ = run_script(tmp_path, COUNTING, nodes=0).notes
+    real, dry = run_script(tmp_path, COUNTING, size=3000, epochs=1).notes
+    assert 0 < real - plain <= MOST_ADDED_TO_REAL
+    assert 0 < dry <= plain + MOST_ADDED_TO_DRY
