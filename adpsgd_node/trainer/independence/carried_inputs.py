@@ -116,9 +116,9 @@ class InputsWithLoader(ComparedInputs):
 class InputsWithoutLoader(ComparedInputs):
     """For a script that makes its own batches. If all its inputs differ each time, it only reads on in a fixed order.
 
-    A batch that is repeated shows by an input that changes in some iterations, and stays in the others. Beside such a
-    batch, an input that never stays is a carried state. The script may draw a batch one iteration before its use, so
-    it does not matter which of the two iterations is dry.
+    A batch that is repeated shows by inputs that change in some iterations, and stay in the others. The script may draw
+    a batch one iteration before its use. An input is a carried state if it never stays, not even in dry iterations in
+    which the whole batch does.
     """
 
     def __init__(self, steps: Callable[[], int], found: Callable[[str], None]) -> None:
@@ -126,20 +126,25 @@ class InputsWithoutLoader(ComparedInputs):
         super().__init__(found)
         self._steps = steps
         self._changes, self._repeats = Counter[_Place](), Counter[_Place]()
-        self._dry_iterations = 0
+        self._changed_in_dry: list[set[_Place]] = []
+        """The inputs that have changed in each dry iteration."""
 
     def _compare(self) -> None:
         # In the first steps, the node is still finding the script's own generators, whose draws it does not repeat.
         if self._steps() <= WATCHED_STEPS + 2 or not (pairs := self._pairs()):
             return
-        for place, (new, old) in pairs.items():
-            (self._repeats if _are_equal(new, old) else self._changes)[place] += 1
-        self._dry_iterations += self._is_dry
+        changed = {place for place, (new, old) in pairs.items() if not _are_equal(new, old)}
+        self._changes.update(changed)
+        self._repeats.update(pairs.keys() - changed)
+        if self._is_dry:
+            self._changed_in_dry.append(changed)
         moving = [new[0] for place, (new, _) in pairs.items() if not self._repeats[place]]
-        has_batch = any(min(self._changes[place], self._repeats[place]) >= DIFFERENT_ITERATIONS for place in pairs)
-        only_reads_on = self._dry_iterations > DIFFERENT_ITERATIONS and not self._repeats
-        self.is_done = has_batch or only_reads_on or not moving
-        if has_batch and moving:
+        batch = self._changes.keys() & self._repeats.keys()
+        is_drawn = any(self._changes[place] >= DIFFERENT_ITERATIONS for place in batch)
+        has_state = is_drawn and sum(map(batch.isdisjoint, self._changed_in_dry)) >= DIFFERENT_ITERATIONS
+        only_reads_on = len(self._changed_in_dry) > DIFFERENT_ITERATIONS and not self._repeats
+        self.is_done = has_state or only_reads_on or not moving
+        if has_state and moving:
             self._found(f"an input of {moving[0]}")
 
 

@@ -37,14 +37,14 @@ class Check:
         self._inputs: ComparedInputs
         if not (passes := steps.passes).sizes:
             self._inputs = InputsWithoutLoader(lambda: steps.tried + steps.dry, in_inputs)
-            self._tables = RowTables(None, None, 0, in_table)
+            self._tables = RowTables(training.optimizers, None, None, 0, in_table)
             self._counts.is_done = True
             return
         counts.check_begins()
         self._inputs = InputsWithLoader(lambda: bool(passes.current and passes.current.held_ahead), in_inputs)
         data, batch = passes.current and passes.current.form.data, passes.shape.batch if passes.shape else 0
         sizes = {size for part in data_sets_in(data) if batch and (size := length_of(part) or 0) > batch}
-        self._tables = RowTables(data, sizes, batch, in_table)
+        self._tables = RowTables(training.optimizers, data, sizes, batch, in_table)
 
     @property
     def is_done(self) -> bool:

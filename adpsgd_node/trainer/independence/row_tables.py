@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import operator
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from adpsgd_node.trainer.dry.structures import tensors_in
 from adpsgd_node.trainer.independence.object_state import differences
 from adpsgd_node.trainer.search import name_of, objects_near, script_variables
 
@@ -31,9 +32,17 @@ WRITING_ITERATIONS = 2
 class RowTables:
     """Compares the script's tables before and after a few real iterations."""
 
-    def __init__(self, data: Any, sizes: Collection[int] | None, batch: int, found: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        data: Any,
+        sizes: Collection[int] | None,
+        batch: int,
+        found: Callable[[str], None],
+    ) -> None:
         """sizes: the rows of the data set and of those in it; None without a loader. found: gets the table's name."""
         self.is_done = sizes is not None and not sizes
+        self._optimizers = optimizers
         self._data, self._sizes, self._batch, self._found = data, sizes or (), batch, found
         # Without a loader, a history with an entry for each step may be taken for the data. It gets one row at a time.
         self._least_rows = 1 if sizes else 2
@@ -46,6 +55,9 @@ class RowTables:
             return
         if self._tables is None:
             things = list(objects_near([self._data, *script_variables()], MAX_SEARCHED, not_inside=(Optimizer,)))
+            # A `state_dict` that the script keeps shares its memory with the weights, or with the optimizer's state.
+            trained = _trained_memory(self._optimizers)
+            things = [one for one in things if not (_is_plain_tensor(one) and one.data_ptr() in trained)]
             self._sizes = self._sizes or _sizes_of_largest(things)
             self._tables = list(filter(self._may_be_table, things))
         self._before = list(map(self._reading, self._tables))
@@ -97,6 +109,15 @@ class RowTables:
         if after.shape != before.shape:
             return False
         return self._least_rows <= int(differences(before, after).reshape(len(before), -1).any(1).sum()) < len(before)
+
+
+def _trained_memory(optimizers: Sequence[Optimizer]) -> set[int]:
+    """Return the addresses of the optimizers' parameters, and of their gradients and states."""
+    tensors: list[Any] = []
+    for optimizer in optimizers:
+        for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+            tensors += parameter.data, parameter.grad, *tensors_in(optimizer.state.get(parameter))
+    return {one.data_ptr() for one in tensors if _is_plain_tensor(one)}
 
 
 def _sizes_of_largest(things: list[Any]) -> set[int]:

@@ -175,6 +175,11 @@ NO_STATE = {
         "setup": "mean = copy.deepcopy(net).requires_grad_(False)",
         "after": "for old, new in zip(mean.parameters(), net.parameters()): old.lerp_(new.data, 0.1)",
     },
+    "a kept state of an optimizer with an entry for each row": {
+        "init": "self.table = nn.Parameter(torch.zeros(400, 3))",
+        "forward": "hidden = hidden + self.table[(inputs[:, 0] * 400).long()]",
+        "after": "kept = net.state_dict(), optimizer.state_dict()",
+    },
     "an annealed number": {"before": "given = torch.tensor(step / 200)"},
     "an annealed attribute": {"before": "net.scale = step / 200", "forward": "hidden = hidden * self.scale"},
     "noise": {"before": "inputs = inputs + torch.rand(4, 1) * np.random.rand() * random.random()"},
@@ -246,6 +251,10 @@ OWN_BATCHES = {
     "noise beside an own generator": (
         Cause.NONE,
         {"before": "given, rows = torch.rand(4, 3), dice.integers(400, size=4)"},
+    ),
+    "an output as an input beside early draws": (
+        Cause.NONE,
+        {"middle": "hidden = hidden + net(hidden.data[:, :1] + torch.rand(4, 1), given); " + DRAW},
     ),
     "a history": (Cause.NONE, {"before": DRAW, "after": "history[step] = hidden.data.sum()", "steps": "1000"}),
 }
