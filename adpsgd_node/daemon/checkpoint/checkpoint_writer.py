@@ -122,7 +122,7 @@ class TrainerWait:
 
 @dataclass(frozen=True, slots=True)
 class Overtime:
-    """Lets the last state take longer than was planned, as long as the model can still be written after it."""
+    """Allows the last state to take longer than was planned, as long as the model can still be written after it."""
 
     until: float = 0.0
     """Loop time at which the whole checkpoint must be written."""
