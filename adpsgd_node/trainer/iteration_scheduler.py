@@ -134,7 +134,8 @@ class IterationScheduler:
         self._block = range(0)
         kind = self._choose_kind(position, end=end, can_repeat=can_repeat)
         self.trains_alone = loop.rank.count == 1 and not self.remembers  # ranks hear of others at different times
-        if can_repeat and not (whole or self.has_same_batches) and self._begin_block(step, position, end, kind):
+        draws_whole_steps = can_repeat and not (whole or self.has_same_batches)
+        if draws_whole_steps and self._begin_block(step, position, end, kind):
             return self._plan_in_block(step, position)
         if self.has_same_batches:
             real = self._shared.choose(step, position, may_divide=may_divide and can_repeat)
@@ -156,7 +157,8 @@ class IterationScheduler:
         # Ranks and allreduce must choose alike, and a check compares dry iterations with the real ones before them.
         may_choose = loop.rank.count == 1 and loop.stops_alone and ITERATIONS.watcher is None
         step_s = header.step_seconds[header.step % STEP_SECONDS_ENTRIES]
-        if self.trains_alone or not (may_choose and loop.steps.made and 0 < 2 * step_s <= BLOCK_S):
+        has_short_steps = loop.steps.made > 0 and 0 < 2 * step_s <= BLOCK_S
+        if self.trains_alone or not (may_choose and has_short_steps):
             return False
         run, nodes = loop.run(), loop.nodes()
         samples_left = min(end or math.inf, run.target or math.inf) - max(position, run.progress)

@@ -46,7 +46,7 @@ write = state_file._Output.write
 def slowly(output, data):
     for start in range(0, len(data), 1 << 14):
         write(output, data[start : start + (1 << 14)])
-        time.sleep(len(data[start : start + (1 << 14)]) / 1e6)
+        time.sleep(len(data[start : start + (1 << 14)]) / 1e6)  # a disk of 1 MB/s
     return len(data)
 state_file._Output.write = slowly
 optimizer.state[model.bias] = dict(step=torch.tensor(0.0), exp_avg=torch.zeros(1), exp_avg_sq=torch.zeros(1))

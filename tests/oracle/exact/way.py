@@ -119,11 +119,12 @@ def _first_repeatable(trial: Trial, expected: Notes, reached: int) -> int:
 
 def _replayed_validations(starts: list[Notes]) -> set[str]:
     """Return the validations that only a restarted script has made, before it trained. A log gets none of a replay."""
-    if len(starts) == 1:
-        return set()
-    replay = itertools.takewhile(lambda note: note["kind"] != "update", starts[-1])
-    earlier = {note["key"] for notes in starts[:-1] for note in notes if note["kind"] == "validation"}
-    return {note["key"] for note in replay if note["kind"] == "validation"} - earlier
+    replayed: set[str] = set()
+    for number, start in enumerate(starts[1:], 1):
+        replay = itertools.takewhile(lambda note: note["kind"] != "update", start)
+        earlier = {note["key"] for notes in starts[:number] for note in notes if note["kind"] == "validation"}
+        replayed |= {note["key"] for note in replay if note["kind"] == "validation"} - earlier
+    return replayed
 
 
 def _wrong_files(trial: Trial, name: str) -> Iterator[str]:
