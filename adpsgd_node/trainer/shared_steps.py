@@ -62,7 +62,8 @@ class SharedSteps:
         loop, view = self._loop, self._loop.host.view
         if self._copies != view.copies:
             self._copies, self._trained_before = view.copies, loop.run().progress
-        is_behind = position + loop.steps.usual_samples() / loop.steps.scale <= self._trained_before
+        # The step's middle decides, as a script that has only caught up may not have shown the exact size of its steps.
+        is_behind = position + loop.steps.usual_samples() / loop.steps.scale / 2 <= self._trained_before
         if loop.way.is_backward_only:
             # The buffers that the node has restored or copied have the effects of the steps before.
             ITERATIONS.calls.undoes_buffers = is_behind or loop.steps.detached

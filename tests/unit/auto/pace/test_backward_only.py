@@ -122,3 +122,17 @@ for epoch in range({EPOCHS}):
 """
     with pytest.raises(AssertionError, match=r"has 4 samples, and one of the run has 8.*--repeat-calls"):
         run_script(tmp_path, source, cause=Cause.INPUTS)
+
+
+def test_a_script_that_fetches_whole_steps_trains_no_step_again_when_it_catches_up(tmp_path: Path) -> None:
+    source = """
+        batches = iter(DataLoader(range(192), 4, shuffle=True))
+        for step in range(16):
+            for rows in list(itertools.islice(batches, 3)):
+                backward(rows)
+            before = model.bias.item()
+            update()
+            note(model.bias.item() != before)
+    """
+    outcome = run_script(tmp_path, source, size=192, batch=4, epochs=1, before=168, cause=Cause.INPUTS, divides=True)
+    assert outcome.notes.index(True) == 14
