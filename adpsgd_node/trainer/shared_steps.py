@@ -39,6 +39,8 @@ class SharedSteps:
         """The header's count of the times that this node has taken the run's model in place of its own."""
         self._trained_before = 0
         """The run's progress at the latest of these times, or at the script's start. The node's lane begins there."""
+        self._position = math.inf
+        """The script's position at the latest choice."""
         self._taken = 0.0
         """The steps of its lanes that the node has trained."""
         self._repeated = 0.0
@@ -62,8 +64,10 @@ class SharedSteps:
         loop, view = self._loop, self._loop.host.view
         if self._copies != view.copies:
             self._copies, self._trained_before = view.copies, loop.run().progress
-        # The step's middle decides, as a script that has only caught up may not have shown the exact size of its steps.
-        is_behind = position + loop.steps.usual_samples() / loop.steps.scale / 2 <= self._trained_before
+        # The no-op steps of a script that catches up may seem larger than they are, but its positions are exact.
+        advance, self._position = position - self._position, position
+        size = min(advance if advance > 0 else math.inf, loop.steps.usual_samples() / loop.steps.scale)
+        is_behind = position + size <= self._trained_before
         if loop.way.is_backward_only:
             # The buffers that the node has restored or copied have the effects of the steps before.
             ITERATIONS.calls.undoes_buffers = is_behind or loop.steps.detached
