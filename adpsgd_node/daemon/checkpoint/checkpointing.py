@@ -18,7 +18,6 @@ from adpsgd_node.checkpoint.models.from_model import FinishedModel, checkpoint_f
 from adpsgd_node.checkpoint.store import Checkpoint, Store, claim_folder
 from adpsgd_node.core.joining.adoption import RunProgress
 from adpsgd_node.daemon.checkpoint.checkpoint_writer import (
-    MODEL_MARGIN_S,
     CheckpointWriter,
     Interrupt,
     ModelContext,
@@ -257,17 +256,14 @@ class Checkpointing:
         loop_time = asyncio.get_running_loop().time
         began = loop_time()
         try:
-            # A checkpoint that is under way has a state, too, and ends sooner than a new one would.
-            async with asyncio.timeout(max(state_s, overtime.until - began - MODEL_MARGIN_S)):
+            async with asyncio.timeout(state_s):  # the disk may hang, and the last exchanges must not wait for it
                 await self._busy.acquire()
         except TimeoutError:
             return "another checkpoint was being written"
         try:
             await self._recreate_folder()
             waited_s = loop_time() - began
-            has_time_again = loop_time() + 2 * state_s < overtime.until
-            spent_s = 0.0 if has_time_again else waited_s
-            return await self._writer.ask_last(step_s - spent_s, state_s - spent_s, interrupt, overtime)
+            return await self._writer.ask_last(step_s - waited_s, state_s - waited_s, interrupt, overtime)
         except OSError as error:
             return error.strerror or str(error)
         finally:

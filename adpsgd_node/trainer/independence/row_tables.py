@@ -130,4 +130,5 @@ def _sizes_of_largest(things: list[Any]) -> set[int]:
 def _is_plain_tensor(thing: Any) -> bool:
     if type(thing) is not Tensor:
         return False
-    return thing.layout is torch.strided and not (thing.is_meta or thing.is_nested or thing.requires_grad)
+    has_dense_values = thing.layout is torch.strided and not (thing.is_meta or thing.is_nested)
+    return has_dense_values and not thing.requires_grad
