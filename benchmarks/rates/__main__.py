@@ -15,6 +15,7 @@ from pathlib import Path
 import machine
 import torch
 
+from rates.fewest_steps import EXCHANGE_COSTS, trials
 from rates.paper import convergence
 from rates.rules import LEARNING_RATES, comparison
 from rates.scaling import TASKS, scaling
@@ -41,6 +42,9 @@ def main() -> None:
     of_paper.add_argument("--batches", type=int, default=2000, help="of each replica")
     of_rules = verbs.add_parser("rules", help="Gossip with and without smoothing on 32 replicas, at their best gains.")
     of_rules.add_argument("--tasks", nargs="+", choices=LEARNING_RATES, default=list(LEARNING_RATES))
+    of_fewest = verbs.add_parser("fewest-steps", help="Fewer steps than the rule's, for the scripts that compute.")
+    of_fewest.add_argument("--scripts", nargs="+", choices=EXCHANGE_COSTS, default=list(EXCHANGE_COSTS))
+    of_fewest.add_argument("--seeds", type=int, default=2)
     verbs.add_parser("shuffle", help="The nodes' shuffle and torch's, in 30 orders each.")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -52,6 +56,8 @@ def main() -> None:
         rows = list(convergence(options.replicas, options.batches))
     elif options.verb == "rules":
         rows = list(comparison(options.tasks, store))
+    elif options.verb == "fewest-steps":
+        rows = list(trials(options.scripts, options.seeds, store))
     elif options.verb == "shuffle":
         rows = list(shuffles(30))
     else:

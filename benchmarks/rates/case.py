@@ -26,6 +26,8 @@ class Script:
     beta2: float = 0.95
     clips: bool = True
     """Whether AdamW and Muon get a gradient whose norm is at most 1."""
+    weight_decay: float = 0.1
+    """The decoupled one of AdamW and Muon."""
     pretraining: Script | None = None
     rows: int = 0
     """The samples of a data set that is read in shuffled epochs. 0: each batch is drawn anew."""

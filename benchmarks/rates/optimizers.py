@@ -8,9 +8,6 @@ from torch import Tensor
 from rates.case import Script
 from rates.model import Model
 
-DECOUPLED_DECAY = 0.1
-"""The weight decay of AdamW and Muon, which the caller applies."""
-
 
 def updates_of(script: Script, weights: Tensor, gradients: Tensor, moments: Tensor, steps: Tensor) -> Tensor:
     """Return what a step at a learning rate of 1 subtracts from each model [rows, parameters].

@@ -27,7 +27,6 @@ from adpsgd_node.model_buffer import Layout, SharedModelBuffer
 from adpsgd_node.trainer.rate.divided import NORMS
 from adpsgd_node.trainer.rate.gradient_sampler import sampled_elements
 from rates.case import Case
-from rates.optimizers import DECOUPLED_DECAY
 from rates.trial import Tracking, set_by_hand
 
 SLOW_LINK_CHUNKS = 28
@@ -112,7 +111,7 @@ class Replica:
             self._clipped.append(is_clipped)
             ratio = moment_ratio(divisor, controller.estimates.noise)
             learning_rate *= self._moments.step(ratio, sum(self._clipped) / len(self._clipped))
-            self.weights.mul_(1 - learning_rate * DECOUPLED_DECAY / math.sqrt(divisor))
+            self.weights.mul_(1 - learning_rate * script.weight_decay / math.sqrt(divisor))
         self.weights.sub_(update, alpha=learning_rate)
         header.step += 1
         if self._case.gradients and header.gradient_sampled != header.sample_gradient:
