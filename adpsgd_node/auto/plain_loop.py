@@ -57,11 +57,12 @@ from adpsgd_node.errors import ConfigError
 from adpsgd_node.source import syntax
 from adpsgd_node.source.outer_loops import set_aside
 from adpsgd_node.source.scope import AROUND_TRAINING
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.data.order import length_of
 from adpsgd_node.trainer.data.rest_order import RestOrder
 from adpsgd_node.trainer.dry.batch_copies import BatchCopies
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hooks.hook import except_for, not_compiled
+from adpsgd_node.trainer.hooks.hook import except_for
 from adpsgd_node.trainer.loader import AssignedLoader, index_sampler, indexed_by
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.node import (
@@ -90,7 +91,6 @@ class LoopParts:
     trainings: Trainings
     loss: BackwardLoss
     summed: SummedLoss
-    not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]
     may_join: Callable[[], bool]
     """Returns whether the script is before a training with which `--auto` is to join."""
     joined: Callable[[], None]
@@ -128,7 +128,7 @@ class PlainLoop:
         self._data_length: int | None = None
         """Its length in the first epoch."""
         self._busy, self._is_busy = contextlib.ExitStack(), False
-        self._first_step = FirstStep(parts.not_compiled(self._join_without_loader))
+        self._first_step = FirstStep(not_compiled(self._join_without_loader))
         self._foreign_updates = ForeignUpdates()
         self._in_pass: list[Optimizer] = []
         """The run's optimizers that have stepped before, and need no `_after_step` as long as the pass goes on."""

@@ -8,7 +8,7 @@ a framework runs. They also show when the script goes on to its next training; s
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -29,10 +29,10 @@ from adpsgd_node.auto.trainings.sequence import Trainings
 from adpsgd_node.core.loop.finish import FinishReason
 from adpsgd_node.source.outer_loops import Calls, present_calls, round_of_call
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.data.prefetching import note_training
 from adpsgd_node.trainer.dry import patches as dry_patches
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.dry.patches import disable_dynamo
 from adpsgd_node.trainer.hooks.hook import except_for
 from adpsgd_node.trainer.join import has_joined
 from adpsgd_node.trainer.loader import plain_loader
@@ -51,12 +51,11 @@ class ScriptWatch:
         self._has_had_trainer = self._joins_itself = self._has_waiting = False
         self._open_backwards = 0
         """Number of calls of `torch.autograd.backward` that have not returned yet."""
-        self._waiting_step = FirstStep(_lazily_not_compiled(self._before_waiting_step))
+        self._waiting_step = FirstStep(not_compiled(self._before_waiting_step))
         self._parts = LoopParts(
             trainings=self.trainings,
             loss=BackwardLoss(),
-            summed=SummedLoss(_lazily_not_compiled),
-            not_compiled=_lazily_not_compiled,
+            summed=SummedLoss(),
             may_join=self._may_join,
             joined=self._watch_waiting,
             begin_pass=self.begin_pass,
@@ -71,7 +70,7 @@ class ScriptWatch:
         self._parts.run = run
         dry_patches.install()
         create, add_group = Optimizer.__init__, Optimizer.add_param_group
-        backward = dry_patches.unhidden(torch.autograd.backward)
+        backward = torch.autograd.backward
 
         @Patch.OPTIMIZERS.over(Optimizer, "__init__")
         def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
@@ -89,7 +88,7 @@ class ScriptWatch:
                 self._group_added(optimizer)
 
         @Patch.BACKWARD.over(torch.autograd, "backward")
-        @disable_dynamo
+        @not_compiled
         def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
             self._open_backwards += 1
             try:
@@ -100,12 +99,12 @@ class ScriptWatch:
             if not (self._open_backwards or self._trainers):
                 self._plain.after_backward(tensors, given[0] if given else named.get("grad_tensors"))
 
-        self._parts.loss.install(_lazily_not_compiled)
+        self._parts.loss.install()
         self._parts.summed.install()
         patch_loaders(self.begin_pass)
         hooks.is_compiling = torch.compiler.is_compiling
         hooks.is_loader = lambda thing: isinstance(plain_loader(thing), DataLoader)
-        register_optimizer_step_pre_hook(except_for(self._parts.unchecked, _lazily_not_compiled(self._before_step)))
+        register_optimizer_step_pre_hook(except_for(self._parts.unchecked, not_compiled(self._before_step)))
 
     def failed(self, error: BaseException) -> None:
         """Note the error that ends the script. If a dry iteration may have caused it, see `Way.ended_by`."""
@@ -223,13 +222,6 @@ class ScriptWatch:
                 self.trainings.own_steps.note(optimizer)
         elif self._joins_itself:
             children.stop_watching()
-
-
-def _lazily_not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Exclude a hook from torch.compile, without importing the compiler while torch itself is being imported."""
-    # Unlike a wrapper of our own, that of torch is in a file that the compiler does not trace. It sets an
-    # attribute of its function, which a bound method would not accept.
-    return disable_dynamo(lambda *given, **named: hook(*given, **named))
 
 
 WATCH = ScriptWatch()

@@ -2,7 +2,8 @@
 
 Plain loops (`auto/pace`) and Trainers (`integrations`) differ only in how they find their steps and their position.
 
-Short steps are planned in *blocks*, whose steps are all real or all dry. Only the last real one has to be remembered.
+Short steps are planned in *blocks*, whose steps are all real or all dry. The run's progress is read at a block's start.
+Only its last step is checked, and if real, remembered.
 """
 
 from __future__ import annotations
@@ -46,8 +47,8 @@ class Plan(NamedTuple):
     """The weight of each micro-batch of a divided step; empty for a whole one."""
     is_of_lanes: bool = False
     """Whether `SharedSteps` has chosen the real iterations."""
-    precedes_real: bool = False
-    """Whether this step and the next one are real steps of one block."""
+    rest: int = 0
+    """The steps of its block that follow this one."""
 
     def weight(self, place: int) -> float:
         """Return the weight of the step's iteration with this index."""
@@ -86,8 +87,10 @@ class IterationScheduler:
         self._draw = MicroBatchDraw(random.Random(loop.host.seed))
         self._fraction = 0.5
         """The fraction of a micro-batch that rounding has left over for the next step."""
-        self._block, self._block_kind = range(0), StepKind.REAL
-        """The numbers of the steps in the latest block, and what these are."""
+        self.block = range(0)
+        """The numbers of the steps in the latest block."""
+        self._block_kind = StepKind.REAL
+        self._block_step_samples = 0
         patches.install()
         training = loop.training
         loop.way.begin()
@@ -129,14 +132,14 @@ class IterationScheduler:
                 uses.announce()
             if position < uses.expected and not 0 < end < uses.expected:  # the nodes wait for each other there, too
                 end = uses.expected
-        if can_repeat and step in self._block and not loop.steps.detached:
-            return self._plan_in_block(step, position)
-        self._block = range(0)
+        if can_repeat and step in self.block and not loop.steps.detached:
+            return Plan(self._block_kind, position, rest=self.block.stop - step - 1)
+        self.block = range(0)
         kind = self._choose_kind(position, end=end, can_repeat=can_repeat)
         self.trains_alone = loop.rank.count == 1 and not self.remembers  # ranks hear of others at different times
         draws_whole_steps = can_repeat and not (whole or self.has_same_batches)
         if draws_whole_steps and self._begin_block(step, position, end, kind):
-            return self._plan_in_block(step, position)
+            return Plan(kind, position, rest=len(self.block) - 1)
         if self.has_same_batches:
             real = self._shared.choose(step, position, may_divide=may_divide and can_repeat)
             if real is not None:
@@ -158,7 +161,7 @@ class IterationScheduler:
         may_choose = loop.rank.count == 1 and loop.stops_alone and ITERATIONS.watcher is None
         step_s = header.step_seconds[header.step % STEP_SECONDS_ENTRIES]
         has_short_steps = loop.steps.made > 0 and 0 < 2 * step_s <= BLOCK_S
-        if self.trains_alone or not (may_choose and has_short_steps):
+        if not (may_choose and has_short_steps):
             return False
         run, nodes = loop.run(), loop.nodes()
         samples_left = min(end or math.inf, run.target or math.inf) - max(position, run.progress)
@@ -167,12 +170,9 @@ class IterationScheduler:
             length = min(length, int(self.behind(position)))
         elif length > 1:  # in a fixed rhythm, the script's periodic work could fall on dry steps only
             length = self._dice.randint(length // 2, length)
-        self._block, self._block_kind = range(step, step + length), kind
+        self.block, self._block_kind = range(step, step + length), kind
+        self._block_step_samples = loop.steps.samples_at(1, self._scale)
         return length > 1
-
-    def _plan_in_block(self, step: int, position: float) -> Plan:
-        kind = self._block_kind
-        return Plan(kind, position, precedes_real=kind is StepKind.REAL and step + 1 < self._block.stop)
 
     def _choose_kind(self, position: float, *, end: float, can_repeat: bool) -> StepKind:
         loop = self._loop
@@ -233,10 +233,11 @@ class IterationScheduler:
             return
         # Extra samples must not leave the run behind the script, which cannot make further steps. A script that
         # divides its steps takes larger parts instead.
-        least = plan.position + steps.samples_at(1, self._scale)
+        least = plan.position + (self._block_step_samples if plan.rest else steps.samples_at(1, self._scale))
         if part < whole:
             least = min(least, loop.run().progress - loop.run().pending_extra)
         steps.least = int(least)
 
     def begin_iteration(self, plan: Plan, weight: float) -> None:
-        ITERATIONS.begin(weight, remembers=(self.remembers and not plan.precedes_real) or bool(plan.weights))
+        in_block = plan.rest > 0
+        ITERATIONS.begin(weight, remembers=(self.remembers and not in_block) or bool(plan.weights), in_block=in_block)

@@ -277,7 +277,7 @@ class Loop:
         if self.uses is not None and self.uses.is_in_pause and not (is_dry or ITERATIONS.only_looks):
             self.uses.end_pause()
         if is_dry and self._is_between_real_steps and not self.rank.index:
-            self._dry_cost.begin()
+            self._dry_cost.begin(in_block=ITERATIONS.in_block)
         else:
             self._dry_cost.end()
 
@@ -648,6 +648,8 @@ class Loop:
         if first_of_pass := passes.current is not None and not passes.current.stepped:
             self._pause_s = time.monotonic() - self._pass_ended_at if self._pass_ended_at else self._pause_s
             self._announce_pass()
+        elif ITERATIONS.in_block and steps.batches and not self.rates.has_plateau:
+            return steps.no_op
         self.check.before_step(steps.batches, self._pause_s)
         if self.has_all_iterations:
             self.rates.before_own_step(first_of_pass=first_of_pass, skipping=steps.no_op and self.skipping)
@@ -697,7 +699,8 @@ class Loop:
         samples, batches, this = self.steps.end(), self.passes.last_step, self.passes.current
         if self._buffers.are_kept or (this is not None and this.taken > this.counted):
             self._settle_buffers(undo=self.steps.no_op)
-        if batches is not None or not self._skips_step:
+        is_checked = not (ITERATIONS.in_block and batches)
+        if is_checked and (batches is not None or not self._skips_step):
             self.check.after_step(batches)
         self._catches_up &= self._skips_step  # what follows a no-op step belongs to the same round of the loop
         self._skips_step = False
@@ -714,7 +717,8 @@ class Loop:
             self._compare_stray_batches(has_new_batch=bool(batches))
         if not self.rank.index and (is_first or self.own_batch.counts_rows):
             self.own_batch.after_step(is_first=is_first)
-        self.compare_batch()
+        if is_checked:
+            self.compare_batch()
         self.rates.after_step(self._pause_s)
         self.host.header.samples_taken += self.steps.from_loader
         self.driver.after_step()

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import TESTED
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 
 
 class NoOpStep:
@@ -30,7 +31,7 @@ class NoOpStep:
         """inner: the node's other optimizers that this one steps in its body. Their hooks show that they are inside."""
         self._optimizer, self._inner = optimizer, inner
         self._kind: type = type(optimizer)
-        self._stand_in = torch.compiler.disable(self._run_closure)  # type: ignore[no-untyped-call]
+        self._stand_in = not_compiled(self._run_closure)
         self.replaced: list[Callable[[], None]] = []
         """For each body that is replaced at the moment, the function that puts it back."""
 

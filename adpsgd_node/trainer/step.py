@@ -30,6 +30,7 @@ from adpsgd_node.trainer.attach import DaemonConnection
 from adpsgd_node.trainer.checkpoint.state_saver import StateSaver
 from adpsgd_node.trainer.device.replica import Replica
 from adpsgd_node.trainer.device.shared import SharedReplica
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.interruptions.emulation import Emulation
 from adpsgd_node.trainer.interruptions.exit_handlers import ExitHandlers
 from adpsgd_node.trainer.interruptions.pause import Pause
@@ -172,7 +173,8 @@ class Step:
         if loop.steps.no_op:
             self.saver.after_step()
             self.exit_handlers.step_ended()
-            self.connection.link.check()
+            if not ITERATIONS.in_block:
+                self.connection.link.check()
             loop.stepped()
             began, self._ended_at = self._ended_at, time.monotonic()
             self.emulation.exclude(self._ended_at - began)  # a dry step is no part of the next step's computing

@@ -33,9 +33,9 @@ from adpsgd_node.core.loop.passes import EpochShape, Pass
 from adpsgd_node.core.loop.start import CounterEvidence, decide_start
 from adpsgd_node.core.loop.steps import StepUnit
 from adpsgd_node.source.syntax import last_name
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.drivers.epochs import EpochDriver
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
-from adpsgd_node.trainer.hooks.hook import not_compiled
 from adpsgd_node.trainer.loop import Loop
 from adpsgd_node.trainer.reporting.warning import log_decision, warn
 
@@ -199,7 +199,7 @@ class PlainDriver(EpochDriver):
             self._read_loops(is_due=is_due)
         if loop.steps.detached:
             self._check_beyond_target()
-        elif self._is_at_end():
+        elif not ITERATIONS.in_block and self._is_at_end():  # a block ends well before the run does
             self.finish(FinishReason.LAST_STEP)
         elif this is not None and has_had_all_batches:
             loop.made_last_step(this)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 
 READ_EVERY_S = 1.0
 """Least time between two readings of the loss."""
@@ -37,11 +37,8 @@ class BackwardLoss:
         """Number of steps in `_total`."""
         self._read_at = -math.inf
 
-    def install(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-        """Patch `GradScaler`, so that its scale factor does not become part of the reported loss.
-
-        not_compiled: a decorator that excludes a function from torch.compile.
-        """
+    def install(self) -> None:
+        """Patch `GradScaler`, so that its scale factor does not become part of the reported loss."""
         scale, update = torch.amp.GradScaler.scale, torch.amp.GradScaler.update
 
         @Patch.GRAD_SCALER.over(torch.amp.GradScaler, "scale")

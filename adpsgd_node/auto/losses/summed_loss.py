@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 
 MAX_GRADIENTS = 16
 """Most gradients whose size is read. One would not do, as LoRA begins with gradients of zero."""
@@ -31,12 +31,10 @@ _SUM = 2
 class SummedLoss:
     """Watches the first steps of one script."""
 
-    def __init__(self, not_compiled: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-        """not_compiled: a decorator that excludes a function from torch.compile."""
+    def __init__(self) -> None:
         self.is_sum = False
         self.steps_left = 0
         """The steps that are yet to be compared. `backward` and `step` need to be called only while there are any."""
-        self._not_compiled = not_compiled
         self._optimizer: Optimizer | None = None
         self._hook: Any = None
         self._expected: Tensor | None = None
@@ -54,7 +52,7 @@ class SummedLoss:
     def watch(self, optimizer: Optimizer) -> None:
         """Begin to compare the steps of this optimizer."""
         self._optimizer, self.steps_left = optimizer, MAX_STEPS
-        self._hook = optimizer.register_step_pre_hook(self._not_compiled(self._compare))
+        self._hook = optimizer.register_step_pre_hook(not_compiled(self._compare))
 
     def backward(self, loss: Any) -> None:
         """Note a backward pass that has ended."""

@@ -135,9 +135,9 @@ class BatchCadence:
         return len(self._waiting) * this.samples // this.handed if this and this.handed and self._reads_ahead else 0
 
     @property
-    def real_step_follows(self) -> bool:
-        """Whether the step after that of the latest batch is planned to be real."""
-        return self._plan.precedes_real
+    def real_steps_ahead(self) -> int:
+        """The real steps that are planned to follow that of the latest batch."""
+        return self._plan.rest if self._plan.kind is StepKind.REAL else 0
 
     @property
     def _held_ahead(self) -> int:
@@ -340,6 +340,25 @@ class BatchCadence:
             weight = 1.0
         self._waiting.append(_Batch(number, self._plan, weight))
         return not weight
+
+    def next_in_block(self, this: ScriptPass, *, has_drawn_batch: bool) -> StepKind | None:
+        """Do the work of `next_is_copy` for a usual step inside a block. For any other step, return None.
+
+        A usual step follows one that has fetched one batch, has trained on it, and has made one optimizer step.
+        """
+        plan = self._plan
+        is_inside = plan.rest > 1 and self._position.steps in self._scheduler.block and this is self.current
+        is_plain = self._fetches_singly and not self._reads_ahead and self._step_batches == 1
+        has_stepped = self._has_stepped and self._steps_on_batch == self._most_steps_on_batch == 1
+        holds_none = self._entered is None and self._unproven is None and not self._waiting
+        has_batch = has_drawn_batch or plan.kind is StepKind.DRY
+        if not (is_inside and is_plain and has_stepped and holds_none and has_batch and ITERATIONS.awaits_call):
+            return None
+        self._fetches = self._step_fetches = 1
+        self._step_began = self._planned_at = self.handed
+        plan = self._plan = self._scheduler.plan()
+        self._waiting.append(_Batch(self.handed, plan, float(plan.kind is not StepKind.DRY)))
+        return plan.kind
 
     def _is_early(self, number: int) -> bool:
         """Return whether a batch seems to be for the next step, while the script may still work on an earlier one."""

@@ -14,6 +14,7 @@ from adpsgd_node.auto.data.early_pass import EarlyPass
 from adpsgd_node.auto.pace.batch_cadence import BatchCadence, ScriptPass
 from adpsgd_node.auto.pace.plain_scheduler import PlainScheduler
 from adpsgd_node.auto.pace.stream_length import StreamLength
+from adpsgd_node.core.loop.pace import StepKind
 from adpsgd_node.core.loop.passes import Pass
 from adpsgd_node.trainer.data.drawing import Drawing
 from adpsgd_node.trainer.data.order import length_of
@@ -47,6 +48,8 @@ class PacedBatches(Batches):
         self._stream = None if assigned.has_indices else StreamLength(assigned)
         self._batches_had = self._copies_had = 0
         """The batches of this pass so far, and the copies among them. They include rounds that the script has left."""
+        self._drawn_until = self._block_until = 0
+        """`Pass.taken` up to which whole batches are drawn, and `ScriptPass.handed` up to which a block may go on."""
         self._begin_rest: Callable[[], Iterator[Any]] | None = None
         self._rest: Iterator[Any] | None = None
 
@@ -62,7 +65,7 @@ class PacedBatches(Batches):
 
     def hand_over(self, begin: Callable[[], Iterator[Any]]) -> None:
         """Go on with the pass that `begin` returns, as the script's next training has begun within this pass."""
-        self._begin_rest = begin
+        self._begin_rest, self._block_until = begin, 0
 
     def adopt_early(self, early: EarlyPass | None, handed: int, *, holds_none: bool) -> None:
         """Continue the pass in which the script has joined; see `Batches.adopt`. early: None if that is dropped."""
@@ -106,6 +109,32 @@ class PacedBatches(Batches):
         return order.listed_length(index_sampler(self.loader), inner.epoch) or length_of(self.loader) or order.length
 
     def _take(self) -> Any:
+        """Return the next batch. Inside a block of short steps, that has been planned and drawn already."""
+        this, drawing, cadence = self._pass, self._drawing, self._cadence
+        if this is None or drawing is None or this.handed >= self._block_until or ITERATIONS.is_passing:
+            return self._plan_and_take()
+        self._assigned.loop.between_batches()
+        has_drawn_batch = drawing.this.taken < self._drawn_until
+        is_open = torch.is_grad_enabled() and not (drawing.this.dropped or self._assigned.loop.steps.detached)
+        if not is_open or (kind := cadence.next_in_block(this, has_drawn_batch=has_drawn_batch)) is None:
+            return self._plan_and_take()
+        if is_copy := kind is StepKind.DRY:
+            batch = self._copies.copy()
+        else:
+            ITERATIONS.is_passing = True
+            try:
+                batch = self._load_assigned(drawing)
+            except Exception:
+                self._count_failed_batch()
+                raise
+            finally:
+                ITERATIONS.is_passing = not ITERATIONS.is_on
+        self._count(0)
+        cadence.after_batch(is_copy=is_copy)
+        return batch
+
+    def _plan_and_take(self) -> Any:
+        self._block_until = 0
         if self._begin_rest is not None:
             begin, self._begin_rest = self._begin_rest, None
             self._drop_batches()
@@ -145,12 +174,26 @@ class PacedBatches(Batches):
             batch, is_copy = self._next_batch(drawing, this, wants_copy=wants_copy and torch.is_grad_enabled())
         except StopIteration:
             raise
-        except Exception:  # the script may go on with the next batch
-            self._count(0)
-            cadence.after_batch(is_copy=False)
+        except Exception:
+            self._count_failed_batch()
             raise
         cadence.after_batch(is_copy=is_copy)
+        if ITERATIONS.in_block and self._assigned.has_indices and ITERATIONS.repeats:
+            self._prepare_block(drawing, this)
         return batch
+
+    def _prepare_block(self, drawing: Drawing, this: ScriptPass) -> None:
+        """Draw the batches of a block's further steps. The last batch of the pass may be short, so it is left out."""
+        self._block_until = this.handed + len(self._scheduler.block)
+        if this.length is not None:
+            self._block_until = min(self._block_until, this.length - 1)
+        count = min(self._cadence.real_steps_ahead - 1, self._block_until - this.handed)
+        self._drawn_until = drawing.draw_ahead(count)
+
+    def _count_failed_batch(self) -> None:
+        """Count a batch whose loading has raised, as the script may go on with the next one."""
+        self._count(0)
+        self._cadence.after_batch(is_copy=False)
 
     @property
     def _can_copy(self) -> bool:
@@ -296,7 +339,7 @@ class PacedBatches(Batches):
         if self._stream is not None:  # its batches of other nodes are whole
             is_short = self._assigned.samples_in(batch) < (self.loader.batch_size or 0)
         # Copying takes time. Should a dry step come against the plan, any batch of the pass will do.
-        expects_real_step = self._scheduler.trains_alone or self._cadence.real_step_follows
+        expects_real_step = self._scheduler.trains_alone or self._cadence.real_steps_ahead > 0
         is_needed = not (expects_real_step and self._has_kept_whole_batch)
         if is_needed and not (is_short and self._copies.has_batch):
             self._copies.keep(batch)

@@ -146,6 +146,11 @@ class AssignedSamples(Positions):
             self._next_early = range(*free.spans[0]) if free else range(0)
         return self._next_early.start if self._next_early else None
 
+    def holds(self, count: int) -> bool:
+        """Return whether the daemon has assigned so many positions that are not drawn yet."""
+        self._read_table()
+        return sum(map(len, self._spans)) >= count
+
     def await_others(self, is_late: Callable[[], bool] = lambda: False) -> bool:
         """Return whether there is a next position; wait if the run has none left for this node.
 

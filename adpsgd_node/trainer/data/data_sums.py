@@ -29,7 +29,7 @@ from torch.utils.data.dataloader import DataLoader, _MultiProcessingDataLoaderIt
 
 from adpsgd_node.core.assignment.data_sums import FIELDS, NO_SUMS, SAMPLES, DataSums
 from adpsgd_node.system.fork import call_in_fork
-from adpsgd_node.trainer.hooks.hook import not_compiled
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.random_numbers.randomness import seed_host, seeded
 from adpsgd_node.trainer.search import own_instances
 

@@ -13,6 +13,7 @@ A batch is a list of *positions*, which `Order` maps to samples. It is of one of
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -64,8 +65,8 @@ class Drawing:
         self._promised = -1
         """Number of the latest batch about which `goes_on` was asked. The run moves on between two calls, but the
         answer for one batch must not change."""
-        self._prepared: tuple[int, Any] = (-1, None)
-        """The number and the indices of the batch that `prepare_next` has drawn."""
+        self._prepared: dict[int, Any] = {}
+        """The indices of the batches that were drawn ahead, by their numbers."""
 
     @property
     def starts_run(self) -> bool:
@@ -95,10 +96,30 @@ class Drawing:
 
     def indices(self, order: Order, first: int = 0) -> Iterator[Any]:
         """Yield the data set's indices for each batch from number `first` on, until `draw` has no batch."""
-        while (batch := self.draw(first)) is not None:
-            number, indices = self._prepared
-            yield indices if number == first and order is self._order else self._indices(order, first, batch)
-            first += 1
+        for number in itertools.count(first):
+            if number in self._prepared and order is self._order:
+                yield self._prepared[number]
+            elif (batch := self.draw(number)) is not None:
+                yield self._indices(order, number, batch)
+            else:
+                return
+
+    def draw_ahead(self, count: int) -> int:
+        """Draw up to `count` batches that follow the taken ones, as far as they are whole and need no wait.
+
+        Returns the number of the first batch after them.
+        """
+        this, order, assigned = self.this, self._order, self._source.assigned
+        assert order is not None, "a stream has no indices"
+        assert assigned is not None, "a node with several ranks has no blocks"
+        self._prepared = {}
+        for number in range(this.taken, this.taken + count):
+            is_at_hand = number < len(this.batches) or assigned.holds(2 * order.batch)
+            batch = self.draw(number) if is_at_hand else None
+            if batch is None or batch.kind is not Kind.ASSIGNED or batch.samples != order.batch:
+                return number
+            self._prepared[number] = self._indices(order, number, batch)
+        return this.taken + max(0, count)
 
     def prepare_next(self) -> bool:
         """Draw the next batch and find its indices, so that any thread can load it. Return whether there is one.
@@ -110,7 +131,7 @@ class Drawing:
         is_undecided = not self.this.trains and number <= self._passes.read_ahead
         if is_undecided or (batch := self.draw(number)) is None:
             return False
-        self._prepared = number, self._indices(self._order, number, batch)
+        self._prepared = {number: self._indices(self._order, number, batch)}
         return True
 
     def draw(self, number: int) -> Batch | None:

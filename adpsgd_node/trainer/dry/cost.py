@@ -40,8 +40,10 @@ class DryCost:
         self._marker = Marker(device)
         self._computed_s = computed_s
         self._began: Mark | None = None
-        """The start of the present iteration, if that is dry."""
-        self._unread = deque[tuple[Mark, Mark]]()
+        """The start of the present iteration or block, if that is dry."""
+        self._iterations = 0
+        """The dry iterations that have begun from then on."""
+        self._unread = deque[tuple[Mark, Mark, int]]()
         self._times = deque[float](maxlen=MAX_KEPT)
         self._count = 0
         self._since_s: float | None = None
@@ -49,10 +51,13 @@ class DryCost:
         """These four describe the iterations since the cost was last judged."""
         self._has_told = False
 
-    def begin(self) -> None:
-        """Note that a dry iteration begins."""
+    def begin(self, *, in_block: bool = False) -> None:
+        """Note that a dry iteration begins. in_block: whether to time it together with the dry one before."""
+        if in_block and self._began is not None:
+            self._iterations += 1
+            return
         self.end()
-        self._began = self._marker.now()
+        self._began, self._iterations = self._marker.now(), 1
         if self._since_s is None:
             self._restart(self._began.host_s)
 
@@ -62,15 +67,15 @@ class DryCost:
         if began is None:
             return
         if len(self._unread) < MAX_UNREAD:
-            self._unread.append((began, self._marker.now()))
+            self._unread.append((began, self._marker.now(), self._iterations))
         while self._unread and self._unread[0][1].is_reached:
             self._add(*self._unread.popleft())
 
-    def _add(self, began: Mark, ended: Mark) -> None:
+    def _add(self, began: Mark, ended: Mark, iterations: int) -> None:
         seconds = began.seconds_until(ended)
         self._header.dry_s += seconds
-        self._times.append(seconds)
-        self._count += 1
+        self._times.append(seconds / iterations)
+        self._count += iterations
         assert self._since_s is not None, "see `begin`"
         if self._count >= JUDGED_ITERATIONS and (span_s := ended.host_s - self._since_s) >= JUDGED_S:
             computed_s = Counter(self._computed_s()) - self._computed_before

@@ -38,7 +38,7 @@ class DrawnGenerators:
         """Call this after each step until the generators `are_known`."""
         if self._steps:
             used = [generator for generator, state in self._states if not generator.are_equal(state, generator.read())]
-        elif self._searches_at_once or self._dry_steps_compute():
+        elif self._searches_at_once or (not ITERATIONS.in_block and self._dry_steps_compute()):
             used = of_this_thread(own_generators())
         else:
             return

@@ -84,6 +84,8 @@ class Iterations:
         self.is_passing = True
         """Whether calls are not intercepted: before `start`, and inside an intercepted call."""
         self.is_dry = False
+        self.in_block = False
+        """Whether a block of steps goes on after the present one. Only the last step of a block has the checks."""
         self.weight = 1.0
         self.backward_weight = 1.0
         """The weight of the latest backward pass, after which the next iteration may have begun."""
@@ -198,14 +200,14 @@ class Iterations:
 
     # Iterations
 
-    def begin(self, weight: float, *, remembers: bool = True) -> None:
+    def begin(self, weight: float, *, remembers: bool = True, in_block: bool = False) -> None:
         """End the present iteration, and begin one with this weight.
 
         remembers: whether a dry iteration may follow. Otherwise a real one keeps nothing.
         """
         if self._is_open:
             self.pause()
-        self.weight, self.is_dry = weight, not weight
+        self.weight, self.is_dry, self.in_block = weight, not weight, in_block
         self._is_open, self._remembers, self._has_computed = True, remembers, False
         if self._has_stray_backward and self.is_dry:
             self._has_stepped, self._has_stray_backward = True, False
@@ -253,7 +255,7 @@ class Iterations:
         if self._watches_losses:
             self._watch_losses(is_on=False)
         self.weight, self._retained = 1.0, []
-        self.is_dry = self._is_open = self._remembers = self._has_computed = False
+        self.is_dry = self.in_block = self._is_open = self._remembers = self._has_computed = False
 
     def _watch_losses(self, *, is_on: bool) -> None:
         self._watches_losses = is_on

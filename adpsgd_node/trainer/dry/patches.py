@@ -13,12 +13,12 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._C._dynamo import eval_frame
 from torch._functorch import utils as functorch_utils
 from torch.compiler import is_dynamo_compiling
 from torch.jit import _builtins
 
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled, not_traced
 from adpsgd_node.trainer.dry.calls import Site
 from adpsgd_node.trainer.dry.computing import Call
 from adpsgd_node.trainer.dry.deferred import Deferred, resolved
@@ -28,9 +28,6 @@ LOSSES = ("cross_entropy", "nll_loss", "mse_loss", "l1_loss", "smooth_l1_loss", 
 """The functions of `torch.nn.functional` whose calls are repeated if a model has large outputs. For small ones,
 computing them takes no longer."""
 _LOSS_MODULES = nn.modules.loss.__name__
-
-disable_dynamo: Callable[..., Callable[..., Any]] = getattr(torch, "_disable_dynamo", torch.compiler.disable)
-"""The public function does the same, but imports the compiler at once, which takes seconds."""
 
 
 @functools.cache
@@ -47,36 +44,17 @@ def install() -> None:
     ITERATIONS.watch_losses = _LossFunctions().watch
 
 
-_UNHIDDEN: dict[Callable[..., Any], Callable[..., Any]] = {}
-"""What each hidden patch does, without its wrapper. A second such wrapper would add ten calls to each step."""
-
-
-def unhidden(patch: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a patch without the wrapper that hides it from torch.compile, for a caller that is hidden itself."""
-    return _UNHIDDEN.get(patch, patch)
-
-
 def _site_of(called: object) -> Site:
     """Return what identifies the call of a patch that has called this function."""
     caller = sys._getframe(2)
     return id(called), id(caller.f_code), caller.f_lasti
 
 
-def _not_traced(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep torch.compile from taking a function for one of the script's. What that function calls is compiled."""
-    if not hasattr(eval_frame, "set_code_exec_strategy"):  # before torch 2.7
-        vars(eval_frame)["skip_code"](function.__code__)
-        return function
-    actions = eval_frame._FrameAction
-    eval_frame.set_code_exec_strategy(function.__code__, eval_frame._FrameExecStrategy(actions.SKIP, actions.DEFAULT))
-    return function
-
-
 def _patch_modules() -> None:
     call = nn.Module.__call__
 
     @Patch.DRY_CALLS.over(nn.Module, "__call__")
-    @_not_traced
+    @not_traced
     def called(self: nn.Module, /, *given: Any, **named: Any) -> Any:
         # A loss module of torch only calls its function, and a script may create a new one in each iteration.
         if ITERATIONS.is_passing or is_dynamo_compiling() or type(self).__module__ == _LOSS_MODULES:
@@ -96,7 +74,7 @@ def _patch_taking(name: str) -> None:
     take = getattr(nn.Module, name)
 
     @Patch.MODEL_USES.over(nn.Module, name)
-    @_not_traced
+    @not_traced
     def taken(self: nn.Module, /, *given: Any, **named: Any) -> Any:
         if ITERATIONS.is_passing or is_dynamo_compiling():
             return take(self, *given, **named)
@@ -111,7 +89,7 @@ def _patch_moving() -> None:
     apply = nn.Module._apply
 
     @Patch.MODEL_USES.over(nn.Module, "_apply")
-    @_not_traced
+    @not_traced
     def applied(self: nn.Module, convert: Callable[[Any], Any], /, *given: Any, **named: Any) -> Any:
         if ITERATIONS.is_passing or is_dynamo_compiling():
             return apply(self, convert, *given, **named)  # type: ignore[no-untyped-call]
@@ -134,7 +112,7 @@ def _patch_compile() -> None:
         name = getattr(model, "__name__", type(model).__name__)
 
         @functools.wraps(compiled)
-        @_not_traced
+        @not_traced
         def called(*given: Any, **named: Any) -> Any:
             if is_dynamo_compiling() or ITERATIONS.is_passing:
                 return compiled(*given, **named)
@@ -146,17 +124,16 @@ def _patch_compile() -> None:
 def _patch_autograd() -> None:
     backward, grad = torch.autograd.backward, torch.autograd.grad
 
-    def repeats_backward(tensors: Any, *given: Any, **named: Any) -> None:
+    @Patch.DRY_BACKWARD.over(torch.autograd, "backward")
+    @not_compiled
+    def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
         if ITERATIONS.is_on:
             ITERATIONS.backward(backward, grad, tensors, *given, **named)
         else:
             backward(tensors, *given, **named)
 
-    went_backward = Patch.DRY_BACKWARD.over(torch.autograd, "backward")(disable_dynamo(repeats_backward))
-    _UNHIDDEN[torch.autograd.backward] = repeats_backward
-
     @Patch.DRY_BACKWARD.over(torch.autograd, "grad")
-    @_not_traced
+    @not_traced
     def differentiated(*given: Any, **named: Any) -> Any:
         if is_dynamo_compiling() or ITERATIONS.is_passing:
             return grad(*given, **named)
@@ -169,7 +146,7 @@ def _patch_autograd() -> None:
     retain = torch.Tensor.retain_grad
 
     @Patch.DRY_BACKWARD.over(torch.Tensor, "retain_grad")
-    @_not_traced
+    @not_traced
     def retained(tensor: torch.Tensor) -> None:
         retain(tensor)
         if not is_dynamo_compiling() and ITERATIONS.is_dry:
@@ -180,22 +157,22 @@ def _patch_scaler() -> None:
     """Let a dry step reach the optimizer without a check for infinities, and leave the scale as it is."""
     kind = torch.amp.GradScaler
     unscale, step, update = kind.unscale_, kind.step, kind.update
-    is_dry_step_of = disable_dynamo(lambda optimizer: ITERATIONS.is_dry_step_of(optimizer))
-    steps_so_far = disable_dynamo(lambda: ITERATIONS.optimizer_steps)
+    is_dry_step_of = not_compiled(lambda optimizer: ITERATIONS.is_dry_step_of(optimizer))
+    steps_so_far = not_compiled(lambda: ITERATIONS.optimizer_steps)
 
-    @disable_dynamo
+    @not_compiled
     def after_step(optimizer: Any, steps: int) -> None:
         if ITERATIONS.is_on and ITERATIONS.optimizer_steps == steps:
             ITERATIONS.count_skipped(optimizer)
 
     @Patch.DRY_SCALER.over(kind, "unscale_")
-    @disable_dynamo
+    @not_compiled
     def unscaled(scaler: Any, optimizer: Any) -> None:
         if not ITERATIONS.is_dry_step_of(optimizer):
             unscale(scaler, optimizer)
 
     @Patch.DRY_SCALER.over(kind, "step")
-    @_not_traced
+    @not_traced
     def stepped(scaler: Any, optimizer: Any, *given: Any, **named: Any) -> Any:
         if is_dry_step_of(optimizer):
             return optimizer.step(*given, **named)
@@ -205,7 +182,7 @@ def _patch_scaler() -> None:
         return result
 
     @Patch.DRY_SCALER.over(kind, "update")
-    @disable_dynamo
+    @not_compiled
     def updated(scaler: Any, new_scale: Any = None) -> None:
         if not (ITERATIONS.is_on and scaler.is_enabled()) or new_scale is not None:
             update(scaler, new_scale)
@@ -224,7 +201,7 @@ def _patch_clipping_function(name: str) -> None:
     clip = getattr(nn.utils, name)
 
     @Patch.DRY_CLIPPING.over(nn.utils, name)
-    @_not_traced
+    @not_traced
     def clipped(*given: Any, **named: Any) -> Any:
         if is_dynamo_compiling() or not ITERATIONS.is_on:
             return clip(*given, **named)
@@ -258,7 +235,7 @@ class _LossFunctions:
 
 def _loss_patch(loss: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(loss)
-    @_not_traced
+    @not_traced
     def called(*given: Any, **named: Any) -> Any:
         if is_dynamo_compiling() or ITERATIONS.is_passing:
             return loss(*given, **named)

@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from adpsgd_node.errors import ConfigError
 from adpsgd_node.system.library_names import lacks
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.dry.iterations import ITERATIONS
 from adpsgd_node.trainer.hooks.running_steps import RunningSteps
 from adpsgd_node.trainer.hooks.skipped_steps import SkippedSteps
@@ -434,11 +435,3 @@ def _unwrapped(candidate: Any) -> torch.optim.Optimizer:
     raise ConfigError(
         f"join() was given a {type(candidate).__name__} as optimizer: pass a torch.optim.Optimizer, or a list of them"
     )
-
-
-def not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Exclude a hook from torch.compile: it waits, sends and writes files, which cannot be traced."""
-    disabled: Callable[..., Any] = torch.compiler.disable(hook)  # type: ignore[no-untyped-call]
-    reason = "torch.compile cannot compile what adpsgd-node does in each optimizer.step(): leave out fullgraph=True"
-    disabled._torchdynamo_disable_msg = reason  # type: ignore[attr-defined] # older versions of torch have no argument `reason`
-    return disabled

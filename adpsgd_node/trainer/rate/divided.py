@@ -23,8 +23,9 @@ from adpsgd_node.core.gain.division import moment_ratio
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.model_buffer.header import Header
 from adpsgd_node.trainer.checkpoint import moments_size
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.device.readback import Readback
-from adpsgd_node.trainer.hooks.hook import around_closure, not_compiled
+from adpsgd_node.trainer.hooks.hook import around_closure
 from adpsgd_node.trainer.rate.optimizer_time import OptimizerTime
 from adpsgd_node.trainer.rate.scaled_rate import is_adaptive, is_known
 from adpsgd_node.trainer.reporting.warning import inform

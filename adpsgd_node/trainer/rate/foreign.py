@@ -30,8 +30,8 @@ from adpsgd_node.core.loop.passes import Run
 from adpsgd_node.core.loop.scheduler_calls import SchedulerCalls
 from adpsgd_node.core.loop.steps import Steps
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.hooks.hook import CALLING as CALLING
-from adpsgd_node.trainer.hooks.hook import not_compiled
 from adpsgd_node.trainer.rate.override import give_back_type, override, plain_type
 from adpsgd_node.trainer.rate.schedule import follower_of, is_moving, parts_of, write_rates
 from adpsgd_node.trainer.training import Restored

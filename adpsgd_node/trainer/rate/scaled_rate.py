@@ -17,7 +17,8 @@ from torch.optim import Optimizer
 
 from adpsgd_node.core.gain.rule import RuledOut
 from adpsgd_node.core.rate_scale import grown
-from adpsgd_node.trainer.hooks.hook import StepHooks, StepOptions, around_closure, not_compiled
+from adpsgd_node.trainer.compiler import not_compiled
+from adpsgd_node.trainer.hooks.hook import StepHooks, StepOptions, around_closure
 from adpsgd_node.trainer.rate.own_rate import OwnRate, scale_schedule_free
 
 _DECOUPLING = ("decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple")

@@ -33,6 +33,7 @@ from torch.optim.lr_scheduler import (
 
 from adpsgd_node.core.loop.steps import RunSteps as RunSteps
 from adpsgd_node.system.patches import Patch
+from adpsgd_node.trainer.compiler import not_compiled
 from adpsgd_node.trainer.progress import Progress
 from adpsgd_node.trainer.rate.override import override, plain_type
 from adpsgd_node.trainer.reporting.warning import warn
@@ -116,7 +117,7 @@ def catch_up_at_steps(scheduler: Any) -> None:
     """Call `catch_up` after each optimizer step, as an epoch of the run may end in the middle of this node's own."""
     if (follower := follower_of(scheduler)) is not None:
         followed = weakref.ref(follower.scheduler)  # the hook must not keep a replaced scheduler alive
-        hook = torch.compiler.disable(lambda *_: catch_up(followed()))  # type: ignore[no-untyped-call]
+        hook = not_compiled(lambda *_: catch_up(followed()))
         follower.scheduler.optimizer.register_step_post_hook(hook)
 
 
