@@ -99,13 +99,13 @@ def _patch_keras(keras: ModuleType, _run: str) -> None:
     fit = keras.Model.fit
 
     @Patch.KERAS.over(keras.Model, "fit")
-    def refusing(*given: Any, **named: Any) -> Any:
+    def refusing(*args: Any, **kwargs: Any) -> Any:
         if (backend := keras.backend.backend()) != "torch" and children.is_watching():
             raise ConfigError(
                 f"--auto cannot follow this script: it trains a Keras model with {backend}, and adpsgd-node trains "
                 "only models of PyTorch, with optimizers of torch.optim"
             )
-        return fit(*given, **named)
+        return fit(*args, **kwargs)
 
 
 def _patch_opacus(optimizers: ModuleType, _run: str) -> None:
@@ -113,14 +113,14 @@ def _patch_opacus(optimizers: ModuleType, _run: str) -> None:
     create = optimizers.DPOptimizer.__init__
 
     @Patch.OPACUS.over(optimizers.DPOptimizer, "__init__")
-    def refusing(*given: Any, **named: Any) -> None:
+    def refusing(*args: Any, **kwargs: Any) -> None:
         if children.is_watching():
             raise ConfigError(
                 "--auto cannot follow this script: it trains with Opacus, whose privacy accounting would be false. "
                 "Several nodes draw their batches in another way, and may train more samples than the script counts. "
                 "Train on one machine, or with Opacus's own distributed mode"
             )
-        create(*given, **named)
+        create(*args, **kwargs)
 
 
 def _patch_transformers(trainers: ModuleType, _run: str) -> None:
@@ -128,7 +128,7 @@ def _patch_transformers(trainers: ModuleType, _run: str) -> None:
     train = trainers.Trainer.train
 
     @Patch.TRAINERS.over(trainers.Trainer, "train")
-    def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
+    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         # Not earlier: the script's own import of these modules may be what imports Transformers.
         from adpsgd_node.auto.script_watch import WATCH
         from adpsgd_node.auto.transformers_callback import AutoCallback
@@ -137,7 +137,7 @@ def _patch_transformers(trainers: ModuleType, _run: str) -> None:
         with WATCH.in_trainer(trainer.callback_handler.callbacks, AdpsgdCallback) as needs_callback:
             if needs_callback:
                 AutoCallback().add_to(trainer)
-            return train(trainer, *given, **named)
+            return train(trainer, *args, **kwargs)
 
 
 def _patch_lightning(lightning: ModuleType, run: str) -> None:
@@ -145,7 +145,7 @@ def _patch_lightning(lightning: ModuleType, run: str) -> None:
     fit = lightning.Trainer.fit
 
     @Patch.TRAINERS.over(lightning.Trainer, "fit")
-    def with_callback(trainer: Any, *given: Any, **named: Any) -> Any:
+    def with_callback(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         # Not earlier: the script's own import of these modules may be what imports Lightning.
         from adpsgd_node.auto.lightning_callback import AutoCallback
         from adpsgd_node.auto.script_watch import WATCH
@@ -154,7 +154,7 @@ def _patch_lightning(lightning: ModuleType, run: str) -> None:
         with WATCH.in_trainer(trainer.callbacks, AdpsgdCallback) as needs_callback:
             if needs_callback:
                 trainer.callbacks.append(AutoCallback())
-            return fit(trainer, *given, **named)
+            return fit(trainer, *args, **kwargs)
 
     with LOST.guard(_RANKS, lightning.__name__):
         _patch_launcher(lightning, run)

@@ -62,9 +62,9 @@ def patch_hasher(pickling: ModuleType, _run: str) -> None:
             _hashing.reset(token)
 
     @Patch.HASHER.over(kind, "save")
-    def save_original(pickler: Any, obj: Any, *given: Any, **named: Any) -> None:
-        save(pickler, original(unpatched(obj)), *given, **named)
+    def save_original(pickler: Any, obj: Any, *args: Any, **kwargs: Any) -> None:
+        save(pickler, original(unpatched(obj)), *args, **kwargs)
 
     @Patch.HASHER.over(detect, "nestedglobals")
-    def original_globals(func: Any, *given: Any, **named: Any) -> Any:
-        return globals_of(original(func) if _hashing.get() else func, *given, **named)
+    def original_globals(func: Any, *args: Any, **kwargs: Any) -> Any:
+        return globals_of(original(func) if _hashing.get() else func, *args, **kwargs)

@@ -272,7 +272,7 @@ class PlainLoop:
                 check_shareable(described(optimizer))
             gc.collect()  # optimizers and models that the script has replaced
             self._trainings.expect(optimizer)
-            self._join_run(self._trainings.optimizers_of_loop(), None).count_by_steps()
+            self._join_run(self._trainings.optimizers_of_loop(), None).steps.fix_batch_size()
             self._drive([])
 
     @contextlib.contextmanager
@@ -407,7 +407,7 @@ class PlainLoop:
                     f"but {why_not_seen()}"
                 )
 
-    def round_ended(self, steps: Steps) -> None:
+    def step_ended(self, steps: Steps) -> None:
         """Report the loss after a step of the run."""
         if self._is_busy:
             self._end_busy()

@@ -73,31 +73,31 @@ class ScriptWatch:
         backward = torch.autograd.backward
 
         @Patch.OPTIMIZERS.over(Optimizer, "__init__")
-        def created(optimizer: Optimizer, *given: Any, **named: Any) -> None:
-            create(optimizer, *given, **named)
+        def created(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
+            create(optimizer, *args, **kwargs)
             note_created(optimizer)
             note_training()
             if has_model(optimizer) and not children.is_fork():
                 self._optimizer_created(optimizer)
 
         @Patch.OPTIMIZERS.over(Optimizer, "add_param_group")
-        def added(optimizer: Optimizer, *given: Any, **named: Any) -> None:
-            add_group(optimizer, *given, **named)
+        def added(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
+            add_group(optimizer, *args, **kwargs)
             note_added(optimizer)
             if not (self._trainers or children.is_fork()):
                 self._group_added(optimizer)
 
         @Patch.BACKWARD.over(torch.autograd, "backward")
         @not_compiled
-        def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
+        def went_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
             self._open_backwards += 1
             try:
-                backward(tensors, *given, **named)
+                backward(tensors, *args, **kwargs)
             finally:
                 self._open_backwards -= 1
             # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
             if not (self._open_backwards or self._trainers):
-                self._plain.after_backward(tensors, given[0] if given else named.get("grad_tensors"))
+                self._plain.after_backward(tensors, args[0] if args else kwargs.get("grad_tensors"))
 
         self._parts.loss.install()
         self._parts.summed.install()
@@ -210,12 +210,12 @@ class ScriptWatch:
             self.trainings.end(stepping)
         self._plain = self._plain.next_loop()
 
-    def _before_step(self, optimizer: Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Check a step of any optimizer but those that a plain loop has joined with."""
         if children.is_fork():
             return
         if self._may_join():
-            closure = named.get("closure") or given[-1]
+            closure = kwargs.get("closure") or args[-1]
             self._plain.before_step(optimizer, closure, is_in_backward=self._open_backwards > 0)
         if (training := self.trainings.present) is not None:
             if optimizer not in training.optimizers.own and has_model(optimizer):

@@ -122,7 +122,7 @@ class ScriptLimit:
         if by_steps and steps:
             loop.set_step_unit(StepUnit.REFERENCE_BATCH, steps, has_epoch_limit=most_samples > 0)
         self._given_steps, self._by_steps = steps, by_steps
-        self._of_steps, self._of_own_steps = loop.in_samples(steps), loop.steps.samples_at(steps, 1.0)
+        self._of_steps, self._of_own_steps = loop.steps.in_samples(steps), loop.steps.samples_at(steps, 1.0)
         self._most_samples = max(most_samples, self._of_own_steps) if most_samples else math.inf
         self._setting = setting
         self._warned = False
@@ -157,12 +157,16 @@ class ScriptLimit:
 
     def run_steps(self) -> RunSteps | None:
         """Return the run's progress and the length of this training in steps of one machine; None if it has no end."""
-        run = self._loop.run_steps()
+        run = self._loop.steps.of_run(self._loop.run())
         return replace(run, length=self._steps) if run is not None and self._is_below_target() else run
 
     def warn_if_below_target(self) -> None:
         """Warn once if the Trainer will end before the run's target. A user may raise the target during training."""
-        if not self._warned and self._is_below_target() and (run := self._loop.run_steps()) is not None:
+        if (
+            not self._warned
+            and self._is_below_target()
+            and (run := self._loop.steps.of_run(self._loop.run())) is not None
+        ):
             self._warned = True
             warn(
                 f"the Trainer's {self._setting} ends the training after {self._steps} steps of all nodes together, "

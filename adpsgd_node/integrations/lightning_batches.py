@@ -108,7 +108,7 @@ class FitBatches:
 
     def _read(self) -> Any:
         # Beside a second loader, Lightning would begin the first one again, or give None for its batch.
-        self.has_ended |= self.left < math.inf and self._loop.took_last_batch()
+        self.has_ended |= self.left < math.inf and self._loop.data.took_last_batch()
         if self.has_ended:
             return NO_BATCH
         entry = next(self._batches, None)

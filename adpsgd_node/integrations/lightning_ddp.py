@@ -20,12 +20,12 @@ def open_wrapper(redirection: Any) -> None:
     """
     redirect = plain_type(redirection).__call__
 
-    def call(self: Any, wrapper: Any, module: Any, name: str, /, *given: Any, **named: Any) -> Any:
+    def call(self: Any, wrapper: Any, module: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
         if name != "training_step":
-            return redirect(self, wrapper, module, name, *given, **named)
+            return redirect(self, wrapper, module, name, *args, **kwargs)
         training_step = module.training_step
         if ITERATIONS.is_dry:  # the wrapper would prepare for a backward pass, and broadcast the buffers
-            return training_step(*given, **named)
+            return training_step(*args, **kwargs)
 
         def intercepted(*inner: Any, **inner_named: Any) -> Any:
             del vars(module)["intercepted_step"]
@@ -38,6 +38,6 @@ def open_wrapper(redirection: Any) -> None:
         was_passing = ITERATIONS.is_passing
         Patch.PACED_FIT.put(module, "intercepted_step", intercepted)
         with ITERATIONS.passing():
-            return redirect(self, wrapper, module, "intercepted_step", *given, **named)
+            return redirect(self, wrapper, module, "intercepted_step", *args, **kwargs)
 
     override(redirection, Patch.PACED_FIT, __call__=call)

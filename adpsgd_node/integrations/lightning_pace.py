@@ -103,11 +103,11 @@ class FitPace:
             self._note_step_start()
             plain_type(fit_loop).on_advance_start(fit_loop)
 
-        def run(_: Any, *given: Any) -> Any:
+        def run(_: Any, *args: Any) -> Any:
             if self._fetches_itself and self.is_on:
                 self._plan_batch()
                 self._begin_iteration()
-            outputs = plain_type(optimization).run(optimization, *given)
+            outputs = plain_type(optimization).run(optimization, *args)
             if self.is_on:
                 self._end_iteration(outputs)
             return outputs
@@ -169,7 +169,7 @@ class FitPace:
         if self._begins_step():
             self._step = _Step()
             self._note_step_start()
-            self._loop.between_batches()
+            self._loop.data.between_batches()
             self._catch_up()
             self._step = self._plan_step()
         self._weight = self._step.plan.weight(progress.index - self._step.first)
@@ -264,7 +264,7 @@ class FitPace:
         self._length.after_step()
         this = self._loop.passes.current
         if ends_epoch and self._has_whole_epochs and this is not None and not self._loop.steps.detached:
-            self._loop.end_pass(this)  # the nodes may agree on their model here
+            self._loop.data.end_pass(this)  # the nodes may agree on their model here
         self._end_if_over(outputs, ends_epoch=ends_epoch)
         self._paced.step_counted()
 
@@ -276,7 +276,7 @@ class FitPace:
         if self.is_over and loop.steps.made:  # the final model is new, whatever the step's number is
             self.replay.switch(is_on=False)
         # The other nodes must not wait for the dry steps and the validations that this Trainer has left.
-        if self.is_over or (not self.replay.is_on and loop.may_finish()):
+        if self.is_over or (not self.replay.is_on and loop.epoch_ends.may_finish()):
             self._finish(outputs)
 
     def _validates(self, *, is_due: bool) -> bool:

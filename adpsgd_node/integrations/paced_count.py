@@ -114,7 +114,7 @@ class PacedCount:
     def begin_iteration(self, weight: float) -> None:
         """Begin a micro-batch of the present step. Its weight is 0 if it is dry."""
         if not weight:
-            self._loop.between_batches()
+            self._loop.data.between_batches()
         if ITERATIONS.is_on:
             self._scheduler.begin_iteration(self._plan, weight)
 
@@ -123,7 +123,7 @@ class PacedCount:
 
         A step's first real batch stands for all its samples.
         """
-        if isinstance(drawing := self._loop.latest_drawing, WholeDrawing):
+        if isinstance(drawing := self._loop.data.latest_drawing, WholeDrawing):
             if self._drawing not in (None, drawing):
                 self._loop.passes.leave(self._drawing.this)
             samples, self._uncounted, self._drawing = self._uncounted, 0, drawing
@@ -165,4 +165,4 @@ class PacedCount:
         passes = self._loop.passes
         if (this := passes.current) is not None and not this.closed:
             passes.finish()  # puts back the batch that a wrapper of the loader has read ahead
-            self._loop.end_pass(this)
+            self._loop.data.end_pass(this)

@@ -79,9 +79,9 @@ class ResumedCount:
                 first = min(first, paced.last_count() or first) - 1
             return max(count, first)
 
-        first = loop.on_all_ranks(choose)
+        first = loop.ranks.on_all(choose)
         own = max(count, self.stored)
-        before_kept = loop.on_all_ranks(lambda: first if (found := paced.before_first_unseen(own)) is None else found)
+        before_kept = loop.ranks.on_all(lambda: first if (found := paced.before_first_unseen(own)) is None else found)
         self.sees_kept = own <= before_kept < first
         return before_kept if self.sees_kept else first
 

@@ -315,7 +315,7 @@ class AdpsgdCallback(TrainerCallback):  # type: ignore[misc]
         """
         self._memory.withhold(args, control)
         loop = self._loop
-        is_behind = loop.has_fallen_behind if self._has_dry_steps else loop.skipping
+        is_behind = loop.no_ops.has_fallen_behind if self._has_dry_steps else loop.skipping
         if is_behind and not loop.steps.made and not self._is_over(state):
             control.should_log = False
             if not self._memory.count.sees_kept:

@@ -143,12 +143,12 @@ class PacedTrainer:
         is_by_count = self._epoch_steps > 0 and not self._paced.makes_further_steps
         return (self._epoch_began or 0) + self._epoch_steps if is_by_count else 0
 
-    def _on_epoch_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
+    def _on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self._epoch_began is None:
             control = self._begin_first_epoch(args, state, control)
         else:
             self.epoch, self._epoch_began = self.epoch + 1, state.global_step
-            control = self._own["on_epoch_begin"](args, state, control, **named)
+            control = self._own["on_epoch_begin"](args, state, control, **kwargs)
         self._has_epoch_begun_pass = False
         return control
 
@@ -191,20 +191,20 @@ class PacedTrainer:
         batches = max(0, state.global_step - (self._epoch_began or 0)) * self._whole
         state.epoch = self.epoch + min(1.0, batches / self._epoch_batches)
 
-    def _run_epoch(self, *given: Any, **named: Any) -> Any:
-        if self._has_passed_epochs and "epoch" in named:
-            named["epoch"] = self.epoch
-        if self._epoch_end and _EPOCH_STEPS in named and _EPOCH_BATCHES in named:  # so that its last step is short
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> Any:
+        if self._has_passed_epochs and "epoch" in kwargs:
+            kwargs["epoch"] = self.epoch
+        if self._epoch_end and _EPOCH_STEPS in kwargs and _EPOCH_BATCHES in kwargs:  # so that its last step is short
             passed = self._trainer.state.global_step - (self._epoch_began or 0)
-            named[_EPOCH_STEPS] -= passed
-            named[_EPOCH_BATCHES] -= passed * self._whole
-        return self._own["_run_epoch"](*given, **named)
+            kwargs[_EPOCH_STEPS] -= passed
+            kwargs[_EPOCH_BATCHES] -= passed * self._whole
+        return self._own["_run_epoch"](*args, **kwargs)
 
     # Steps
 
-    def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *given: Any, **named: Any) -> Any:
+    def _get_batch_samples(self, batches: Iterator[Any], own_count: int, *args: Any, **kwargs: Any) -> Any:
         def fetch(source: Iterator[Any], count: int) -> Any:
-            return self._own["get_batch_samples"](source, count, *given, **named)
+            return self._own["get_batch_samples"](source, count, *args, **kwargs)
 
         self._asks_for_batches = True
         self._totals.begin_step()
@@ -265,38 +265,38 @@ class PacedTrainer:
         self._trainer.control.should_epoch_stop = True
         return [], None
 
-    def _training_step(self, *given: Any, **named: Any) -> Any:
+    def _training_step(self, *args: Any, **kwargs: Any) -> Any:
         step = self._own["training_step"]
         if not self._asks_for_batches:
-            return step(*given, **named)
+            return step(*args, **kwargs)
         weight = self._weights.popleft() if self._weights else float(not self._dry_batches)
         self._is_dry = not weight
         self._paced.begin_iteration(weight)
         if self._loop.way.is_backward_only:  # each loss is the true one
             if weight:
                 self._paced.count_true_batch()
-            return step(*given, **named)
+            return step(*args, **kwargs)
         if weight:
-            loss = step(*given, **named)
+            loss = step(*args, **kwargs)
             loss = loss if weight == 1 else weight * loss
             self._loss = self._loss + loss.detach()
             return loss
         if not self._omits_training_step:
-            step(*given, **named)
+            step(*args, **kwargs)
         if self._dry_batches:
             return self._loss / self._dry_batches
         return torch.zeros((), device=self._trainer.args.device)  # the weights of the real ones make up for it
 
-    def _repeat(self, name: str, /, *given: Any, **named: Any) -> Any:
+    def _repeat(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         is_dry = self._is_dry if name == _OF_MICRO_BATCH else self._dry_batches
         if not is_dry or name not in self._results:
-            self._results[name] = self._own[name](*given, **named)
+            self._results[name] = self._own[name](*args, **kwargs)
         return self._results[name]
 
-    def _on_step_begin(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
-        return control if self._is_uncounted else self._own["on_step_begin"](args, state, control, **named)
+    def _on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        return control if self._is_uncounted else self._own["on_step_begin"](args, state, control, **kwargs)
 
-    def _on_step_end(self, args: Any, state: Any, control: Any, **named: Any) -> Any:
+    def _on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         self.has_own_loop = not self._asks_for_batches
         if self.has_own_loop and self._loop.way.is_backward_only:
             raise ConfigError(
@@ -313,7 +313,7 @@ class PacedTrainer:
             self._listener.on_step_end(args, state, control)
         else:
             self._paced.step_counted()
-            control = self._own["on_step_end"](args, state, control, **named)
+            control = self._own["on_step_end"](args, state, control, **kwargs)
         control.should_epoch_stop |= ends_epoch
         return control
 
@@ -325,11 +325,11 @@ class PacedTrainer:
             self._totals.take_back_step()
         self._show_epoch(state)
 
-    def _maybe_log_save_evaluate(self, loss_sum: Any, *given: Any, **named: Any) -> Any:
+    def _maybe_log_save_evaluate(self, loss_sum: Any, *args: Any, **kwargs: Any) -> Any:
         """Remove an uncounted step from the sum of losses, which the logs divide by the steps that were counted."""
         if self._is_uncounted:
             loss_sum.zero_() if self._counted_loss is None else loss_sum.copy_(self._counted_loss)
-        result = self._own["_maybe_log_save_evaluate"](loss_sum, *given, **named)
+        result = self._own["_maybe_log_save_evaluate"](loss_sum, *args, **kwargs)
         self._counted_loss = loss_sum.clone()
         return result
 

@@ -200,39 +200,39 @@ class _Evaluation:
             raise _UnknownError  # a data set would load a sample
         return self._special(owner, "__getitem__", key)
 
-    def _call(self, called: Any, /, *given: Any, **named: Any) -> Any:
-        if is_arithmetic(called) and not named and len(given) <= getattr(called, "nin", len(given)):
-            return called(*map(_plain, given))  # a further argument of numpy's functions would be written to
+    def _call(self, called: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if is_arithmetic(called) and not kwargs and len(args) <= getattr(called, "nin", len(args)):
+            return called(*map(_plain, args))  # a further argument of numpy's functions would be written to
         if called is len:
-            return self._special(given[0], "__len__")
+            return self._special(args[0], "__len__")
         if called is getattr or called is hasattr:
             try:
-                found = self._attribute(*given[:2])
+                found = self._attribute(*args[:2])
             except _MISSING:
-                return called is getattr and given[2]
+                return called is getattr and args[2]
             return called is hasattr or found
         function, bound, bound_by_name = unwrapped(called)
         if is_own(function):
-            return self._interpret(function, *bound, *given, **bound_by_name | named)
+            return self._interpret(function, *bound, *args, **bound_by_name | kwargs)
         is_method = type(called) in (MethodType, type(len))
         if is_method and called.__name__ == "get" and _of_class(called.__self__, "keys") is not UNKNOWN:
             try:
-                return self._item(called.__self__, _plain(given[0]))
+                return self._item(called.__self__, _plain(args[0]))
             except KeyError:
-                return (*given[1:], *named.values(), None)[0]
+                return (*args[1:], *kwargs.values(), None)[0]
         raise _UnknownError
 
-    def _special(self, owner: Any, name: str, *given: Any) -> Any:
+    def _special(self, owner: Any, name: str, *args: Any) -> Any:
         """Return the result of a method that only reads, such as `__len__`."""
-        function, given = _of_class(owner, name), (owner, *given)
-        return self._call(function, *given) if is_own(unwrapped(function)[0]) else function(*given)
+        function, args = _of_class(owner, name), (owner, *args)
+        return self._call(function, *args) if is_own(unwrapped(function)[0]) else function(*args)
 
-    def _interpret(self, function: FunctionType, /, *given: Any, **named: Any) -> Any:
+    def _interpret(self, function: FunctionType, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a function, from its source."""
         self._calls += 1
         if self._calls > MAX_CALLS or (source := function_at(function.__code__)) is None:
             raise _UnknownError
-        arguments = inspect.signature(function).bind(*given, **named)
+        arguments = inspect.signature(function).bind(*args, **kwargs)
         arguments.apply_defaults()
         namespace, statements = outer_variables(function).new_child(arguments.arguments), list(source.body)
         while statements:

@@ -5,8 +5,9 @@ other nodes, and leaves the resulting changes, the deltas, in the model buffer, 
 `join` (`join.py`) connects to the daemon (`attach.py`, `link.py`), and returns a `Node` (`node.py`). From then on, this
 is the path from `optimizer.step()` to a changed weight:
 
-1. torch calls the pre-hook of `StepHooks` (`hooks/`). It calls `Step.begin` (`step.py`), where `Loop.begin_step`
-   (`loop.py`) decides whether this is a no-op step, which changes nothing, as in an epoch that the run has trained.
+1. torch calls the pre-hook of `StepHooks` (`hooks/`). It calls `Step.begin` (`step.py`), where `LoopSteps.begin`
+   (`loop_steps.py`) decides whether this is a no-op step, which changes nothing, as in an epoch that the run has
+   trained.
 2. Otherwise `Step.prepare` calls `Replica.before_step` (`device/`), which adds the pending deltas to the weights. This
    is how other nodes change the model. Algorithms whose steps wait have a `StepStrategy` (`algorithms/`).
 3. The optimizer applies the script's own gradient, at the learning rate that `rate/` has set.

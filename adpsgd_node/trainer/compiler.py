@@ -23,7 +23,7 @@ def not_compiled(hook: Callable[..., Any]) -> Callable[..., Any]:
     # A bound method accepts no attribute.
     function = hook if inspect.isfunction(hook) else lambda *args, **kwargs: hook(*args, **kwargs)
     if not _HAS_STRATEGIES:
-        return torch._disable_dynamo(function)
+        return vars(torch)["_disable_dynamo"](function)  # type: ignore[no-any-return]
     skip = eval_frame._FrameAction.SKIP
     eval_frame.set_code_exec_strategy(function.__code__, eval_frame._FrameExecStrategy(skip, skip))
     # The compiler ends its graph at a call of a function with these attributes, and does not inline that function.

@@ -96,7 +96,7 @@ class IterationScheduler:
         loop.way.begin()
         ITERATIONS.start(training.model, training.optimizers, repeats_calls=not loop.way.is_backward_only)
         loop.make_all_iterations()
-        self.uses = loop.uses = ModelUses(loop) if loop.agreement.is_on else None
+        self.uses = loop.epoch_ends.uses = ModelUses(loop) if loop.agreement.is_on else None
         self.has_same_batches = loop.way.is_backward_only
         """Whether all nodes have the same batch in the same iteration, so that they share out the steps by lanes."""
         self._shared = SharedSteps(loop)
@@ -148,7 +148,7 @@ class IterationScheduler:
         can_draw_part = may_divide and whole > 0 and not self.has_same_batches
         if kind is not StepKind.REAL or not can_draw_part:
             return Plan(kind, position)
-        part = loop.on_all_ranks(lambda: self._part(position))
+        part = loop.ranks.on_all(lambda: self._part(position))
         if part >= whole:
             return Plan(kind, position)
         self.trains_alone = False
@@ -188,16 +188,16 @@ class IterationScheduler:
             is_spread = loop.stops_alone and loop.steps.made and not 0 < end <= run.progress
             draw = self._dice.random() if is_spread else 1.0
             if behind > LONG_CATCH_UP and can_repeat:
-                loop.release_samples()
+                loop.data.release_samples()
             is_first_computed = not (loop.steps.made or can_repeat)
             if is_first_computed and (behind > spread_of(loop.nodes()) or loop.memory.has_past):
                 return StepKind.NO_OP
             is_far = behind > FAR_SPREADS * spread_of(nodes := loop.nodes())
             return is_far * _KIND_COUNT + choose_kind(behind, nodes, draw, can_repeat=can_repeat)
 
-        is_far, number = divmod(loop.on_all_ranks(choose), _KIND_COUNT)  # one message has both for the other ranks
+        is_far, number = divmod(loop.ranks.on_all(choose), _KIND_COUNT)  # one message has both for the other ranks
         kind = _KINDS[number]
-        loop.has_fallen_behind = kind is not StepKind.REAL and (loop.has_fallen_behind or bool(is_far))
+        loop.no_ops.has_fallen_behind = kind is not StepKind.REAL and (loop.no_ops.has_fallen_behind or bool(is_far))
         self.remembers = kind is not StepKind.REAL or loop.nodes() > 1
         way = loop.way
         if way.may_change and (loop.steps.tried >= way.step_to_check or loop.host.header.cause):
@@ -221,7 +221,7 @@ class IterationScheduler:
         if plan.kind is StepKind.DRY:
             return
         if plan.kind is StepKind.NO_OP:
-            loop.skip_step(catching_up=not steps.made)
+            loop.no_ops.skip_next(catching_up=not steps.made)
         whole = loop.division.whole
         part = sum(map(bool, plan.weights)) if whole and len(plan.weights) == whole else whole
         if whole:

@@ -169,8 +169,8 @@ class AssignedLoader:
             name = "sampler" if loader.batch_sampler is None else "batch_sampler"
             object.__setattr__(loader, name, self._batches)  # DataLoader's own `__setattr__` forbids this
             _end_workers(loader)
-        loop.add_data(0 if self._batches is None else self.order().size)
-        loop.changed_loaders.add(self)
+        loop.data.add_data(0 if self._batches is None else self.order().size)
+        loop.data.changed_loaders.add(self)
 
     def release(self) -> None:
         """Give the loader its own sampler and class back, for the script's next training."""
@@ -197,9 +197,9 @@ class AssignedLoader:
         partner: return the order for a pass that goes along with a pass over other data, as in `zip`.
         """
         if partner not in self._orders:
-            run = self.loop.order_name(partner=partner and self.loader.generator is None)
+            run = self.loop.data.order_name(partner=partner and self.loader.generator is None)
             sampler, loop = index_sampler(self.loader), self.loop
-            self._orders[partner] = order_of(self.loader, sampler, run, loop.rank, loop.order_seed, self._size)
+            self._orders[partner] = order_of(self.loader, sampler, run, loop.rank, loop.host.order_seed, self._size)
             self._layout = layout_of(self.loader, sampler)
         return self._orders[partner]
 
@@ -241,14 +241,14 @@ class AssignedLoader:
     def begin(self) -> Drawing | None:
         """Begin a pass; return None if the run does not draw its batches, so that the loader yields all of its own."""
         if self._batches is None:
-            return self.loop.begin(None, PassForm())
+            return self.loop.data.begin(None, PassForm())
         if not isinstance(self.order(), RestOrder):
-            self.loop.compare_data(self.loader.dataset, self.loader)
+            self.loop.data.compare_data(self.loader.dataset, self.loader)
         elif self.loop.passes.trained:
             self._orders.clear()
         prefetch = self.loader.num_workers * (self.loader.prefetch_factor or 0)
         form = PassForm(data=self.loader.dataset, prefetch=prefetch)
-        drawing = self.loop.begin(order := self.order(), form, self.shown_epoch())
+        drawing = self.loop.data.begin(order := self.order(), form, self.shown_epoch())
         if isinstance(drawing, WholeDrawing) and not order.endless:
             drawing.length = (
                 max(order.length, length_of(self.loader) or 0) if self.loop.rank.count > 1 else order.length
@@ -294,7 +294,7 @@ class AssignedLoader:
         if drawing is not None and self._batches is not None:
             forget_position(loader)
         if reads_shard:
-            self._shard = self._shard or self.loop.shard(loader.dataset, loader.batch_size)
+            self._shard = self._shard or self.loop.data.shard(loader.dataset, loader.batch_size)
             replaced["dataset"] = self._shard
         elif drawing is not None and self._batches is not None and loader.num_workers:
             # torch draws the workers' seed from the generator, on the default device.
@@ -380,8 +380,8 @@ class AssignedBatches:
         copies, form = shard_of(reading) or 1, PassForm(data=assigned.loader.dataset, prefetch=prefetch_of(reading))
         # The loader's iterator is among the callers. In a reference cycle, its workers would outlive a `break`.
         reading.clear()
-        assigned.loop.compare_data(assigned.loader.dataset, assigned.loader)
-        for batch in assigned.loop.batches(assigned.order, form, assigned.shown_epoch()):
+        assigned.loop.data.compare_data(assigned.loader.dataset, assigned.loader)
+        for batch in assigned.loop.data.batches(assigned.order, form, assigned.shown_epoch()):
             yield from [(batch * self.own.batch_size)[: self.own.batch_size]] * copies if copies > 1 else [batch]
 
     def __len__(self) -> int:
@@ -449,7 +449,9 @@ class Batches(PassIterator):
         assigned = self._assigned
         if assigned.has_indices:
             assigned.follow_changes()
-        partner = assigned.loop.partner(assigned.order(), assigned.loader.dataset) if assigned.has_indices else None
+        partner = (
+            assigned.loop.data.partner(assigned.order(), assigned.loader.dataset) if assigned.has_indices else None
+        )
         self._drawing = None if partner else assigned.begin()
         self._has_partner = partner is not None
         draws = self._drawing is not None and assigned.has_indices  # its workers start once the first batch is drawn
@@ -478,7 +480,7 @@ class Batches(PassIterator):
         if (drawing := self._drawing) is None:
             return next(self._loaded_batches())
         loop = self._assigned.loop
-        if loop.goes_on(drawing):
+        if loop.data.goes_on(drawing):
             if (batch := self._load(drawing)) is not NO_BATCH:
                 return batch
             if not self._is_read_ahead:
@@ -579,7 +581,7 @@ class NodeSampler(Sampler[int]):
         self._whole = whole
         self._batch_size = batch_size
         self._orders: dict[tuple[int, bool, bool], Order] = {}
-        loop.add_data(len(data))
+        loop.data.add_data(len(data))
 
     def set_epoch(self, epoch: int) -> None:
         """Note the script's epoch, which shows where it has resumed. Epochs are shuffled even without this call."""
@@ -598,7 +600,7 @@ class NodeSampler(Sampler[int]):
 
         def order(*, partner: bool = False) -> Order:
             if (key := (size, drops, partner)) not in self._orders:
-                run, seed = self._loop.order_name(partner=partner), self._loop.order_seed(chosen_seed)
+                run, seed = self._loop.data.order_name(partner=partner), self._loop.host.order_seed(chosen_seed)
                 self._orders[key] = ShuffledOrder(
                     len(self._data), size, run, self._loop.rank, drop_last=drops, seed=seed
                 )
@@ -609,11 +611,11 @@ class NodeSampler(Sampler[int]):
         )
         loader = next((one for one in reading if isinstance(one, DataLoader)), None)
         if loader is not None or not form.prefetch:  # a data set for workers must not be read in this process
-            self._loop.compare_data(self._data if loader is None else loader.dataset, loader)
+            self._loop.data.compare_data(self._data if loader is None else loader.dataset, loader)
         del loader
         # The loader's iterator is among the callers. In a reference cycle, its workers would outlive a `break`.
         reading.clear()
-        for batch in self._loop.batches(order, form, self.epoch, jumps=self._whole or None):
+        for batch in self._loop.data.batches(order, form, self.epoch, jumps=self._whole or None):
             yield from (batch * size)[:size] * copies if copies > 1 else batch
 
     def state_dict(self) -> dict[str, int]:

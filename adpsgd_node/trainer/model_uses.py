@@ -148,7 +148,7 @@ class ModelUses:
         step = steps.tried + steps.dry
         is_lone_rank = loop.rank.count == 1
         only_validates = self._pause is None and not copies
-        is_level = steps.made > 0 and not loop.has_fallen_behind
+        is_level = steps.made > 0 and not loop.no_ops.has_fallen_behind
         is_alone = is_lone_rank and loop.nodes() == 1 and not self._peers_may_have_finished()
         if is_alone and only_validates and is_level and self._has_first:
             self._lone_step, ITERATIONS.tells_calls = step, False
@@ -212,7 +212,7 @@ class ModelUses:
     def after_step(self) -> None:
         """Give several ranks the model for a use that is expected after this step. All ranks must call this."""
         loop = self._loop
-        if loop.rank.count > 1 and loop.on_all_ranks(self._expects_use):
+        if loop.rank.count > 1 and loop.ranks.on_all(self._expects_use):
             self.ahead_of_use()
 
     def _expects_use(self) -> bool:
@@ -281,7 +281,7 @@ class ModelUses:
     def _give_weights(self, pause: _Pause, number: int, weights: Counterparts, *, may_replace: bool) -> None:
         loop, is_average = self._loop, bool(weights)
         measure = functools.partial(self._steps_behind, pause.position)
-        behind = loop.on_all_ranks(measure) if may_replace else measure()
+        behind = loop.ranks.on_all(measure) if may_replace else measure()
         spread = spread_of(loop.nodes())
         if may_replace and behind <= FAR_SPREADS * spread and (steps := self._agree(pause, number, weights)):
             pause.had[is_average] = KeptModel(number, steps)
@@ -290,14 +290,14 @@ class ModelUses:
             return
         # A script that has just joined may come too late for a round, although it is hardly behind.
         # Only rank 0 may have had an earlier pause.
-        is_first_pause = loop.on_all_ranks(lambda: self._is_first_pause) if may_replace else self._is_first_pause
+        is_first_pause = loop.ranks.on_all(lambda: self._is_first_pause) if may_replace else self._is_first_pause
         is_new = not loop.steps.made or (is_first_pause and loop.has_donor)
-        may_show = may_replace and not loop.on_all_ranks(lambda: loop.memory.is_repeating or loop.has_trained_alone)
+        may_show = may_replace and not loop.ranks.on_all(lambda: loop.memory.is_repeating or loop.has_trained_alone)
         # News of the other nodes' steps comes late, but a model that one of them has kept here shows where they are.
-        has_tried = loop.nodes() > 1 and bool(loop.on_all_ranks(lambda: pause.is_tried)) if may_show else False
+        has_tried = loop.nodes() > 1 and bool(loop.ranks.on_all(lambda: pause.is_tried)) if may_show else False
         may_be_passed = may_show and (is_new or has_tried) and behind <= FAR_SPREADS * spread
         is_passed = may_be_passed and self._peer_has_kept(number)
-        is_behind = behind > 0 if is_new else (loop.has_fallen_behind or has_tried) and behind > spread
+        is_behind = behind > 0 if is_new else (loop.no_ops.has_fallen_behind or has_tried) and behind > spread
         pause.lacks_nodes = has_tried and not (is_passed or is_behind)
         if is_passed or is_behind:
             if may_show:
@@ -313,7 +313,7 @@ class ModelUses:
 
     @contextlib.contextmanager
     def _replacing(self) -> Iterator[None]:
-        with torch.inference_mode(False), self._loop.replacing_weights():
+        with torch.inference_mode(False), self._loop.no_ops.replacing_weights(self._loop.driver):
             yield
 
     # Agreeing
@@ -321,7 +321,7 @@ class ModelUses:
     def _agree(self, pause: _Pause, number: int, weights: Counterparts) -> int:
         """Take part in a round, and return the run's steps if nodes have agreed; else 0."""
         loop, requests, steps = self._loop, self._requests, 0
-        if loop.nodes() == 1 or loop.is_leaving or loop.on_all_ranks(lambda: not pause.is_tried):
+        if loop.nodes() == 1 or loop.is_leaving or loop.ranks.on_all(lambda: not pause.is_tried):
             self._announce(number + 1)
             return 0
         if requests is not None and self._trained_s:
@@ -442,10 +442,12 @@ class ModelUses:
         """Return whether a script that catches up has yet to validate a kept model. All ranks must call this."""
         loop = self._loop
         if loop.rank.count == 1 and not loop.steps.detached and loop.host.header.result_is_fixed:
-            loop.has_fallen_behind = True  # the run has ended without the script, which may have had no step since
-        if (loop.steps.made and not loop.has_fallen_behind) or loop.steps.detached:
+            loop.no_ops.has_fallen_behind = (
+                True  # the run has ended without the script, which may have had no step since
+            )
+        if (loop.steps.made and not loop.no_ops.has_fallen_behind) or loop.steps.detached:
             return False
-        return bool(loop.on_all_ranks(lambda: self.first_unseen(loop.driver.position() - 1)))
+        return bool(loop.ranks.on_all(lambda: self.first_unseen(loop.driver.position() - 1)))
 
     def _peer_has_kept(self, number: int) -> bool:
         """Return whether another script has kept the model of this round. All ranks must call this.
@@ -457,7 +459,7 @@ class ModelUses:
             kept = [] if self._requests is None else self._requests.kept_by_peers(refresh=True)
             return any(model.round == number or not self._loop.steps.made for model in kept)
 
-        return bool(self._loop.on_all_ranks(ask))
+        return bool(self._loop.ranks.on_all(ask))
 
     def _show_kept(self, pause: _Pause, weights: Counterparts) -> None:
         """Give the script what it would have kept up to here, in place of a model that is newer than its position."""

@@ -46,12 +46,12 @@ class NoOpStep:
         while self.replaced:
             self.replaced.pop()()
 
-    def _run_closure(self, body: Callable[..., Any], optimizer: Optimizer, /, *given: Any, **named: Any) -> Any:
+    def _run_closure(self, body: Callable[..., Any], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
         """Take the place of `body`, and return the closure's loss; None without a closure."""
         if optimizer is not self._optimizer:  # all optimizers of a class share the cell
-            return body(optimizer, *given, **named)
+            return body(optimizer, *args, **kwargs)
         self.restore()
-        closure, loss = named.get("closure", given[0] if given else None), None
+        closure, loss = kwargs.get("closure", args[0] if args else None), None
         if callable(closure) and not isinstance(closure, torch.nn.Module):
             with torch.enable_grad():
                 loss = closure()

@@ -57,7 +57,9 @@ from adpsgd_node.trainer.late_join.late_start import LateStart
 from adpsgd_node.trainer.late_join.moments import MomentsSaver
 from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.loader import NodeSampler, assign_loader
-from adpsgd_node.trainer.loop import Loop, LoopHost
+from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.loop_parts.host import LoopHost
+from adpsgd_node.trainer.loop_steps import LoopSteps
 from adpsgd_node.trainer.model.buffers import OwnBuffers
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.model.save import BestModel, is_model_of, save_model, take_best, write_pretrained_files
@@ -129,6 +131,7 @@ class Node:
         self._run = RunReader(self._header, self._view, self._ended)
         self._daemon_wait = DaemonWait(connection.wake_event, connection.link)
         self._loop = Loop(training, self._loop_host(stops_alone=world is None), restored or Restored(), EpochDriver)
+        self._loop_steps = LoopSteps(self._loop)
         pause = Pause(self._header, replica.flush, self._daemon_wait.wait, connection.step_event)
         self._strategy = self._own_strategy(pause, world) if group is None else group
         self._run.totals = self._strategy.totals if self._strategy.acts else None
@@ -248,7 +251,7 @@ class Node:
         a loader with workers also needs `node.loader` or a loop that asks `should_stop`; else it raises `ConfigError`
         at the run's end. With several ranks, raises `ConfigError`.
         """
-        return self._loop.shard(stream, batch_size or self._training.batch_size)
+        return self._loop.data.shard(stream, batch_size or self._training.batch_size)
 
     def follow(self, scheduler: Scheduler, *, interval: Literal["step", "epoch"] = "step") -> Scheduler:
         """Make a learning-rate scheduler follow the run. Those of torch do so anyway.
@@ -539,6 +542,7 @@ class Node:
             view=self._view,
             training=training,
             loop=self._loop,
+            loop_steps=self._loop_steps,
             strategy=self._strategy,
             replica=self._replica,
             emulation=Emulation.of(connection.attached, self._header, connection.link, device_waiter(training.model)),
@@ -607,7 +611,7 @@ class Node:
         if agreed.members > 1:
             self._training.copies.averages.agreed()
         if agreed.members > 1 and self._connection.attached.output and not agreed.best:
-            if self._loop.uses is None or not self._loop.uses.has_common_buffers:
+            if self._loop.epoch_ends.uses is None or not self._loop.epoch_ends.uses.has_common_buffers:
                 self._own_buffers.warn_of_changed()
             self._frozen.pruning.warn_of_own_masks()
         if agreed.best:
@@ -683,6 +687,7 @@ class Node:
         self._loads.close()
         self._script_log.close()
         self._loop.close(finished=state is TrainerState.FINISHED)
+        self._loop_steps.close()
         self._rate.remove()
         self._guard.stop()
         self._frozen.pruning.stop()
@@ -693,7 +698,7 @@ class Node:
         # If the daemon ends with this script, its last checkpoint needs the state, even if it has not asked for it.
         last = self._exit_handlers.terminated or (child is not None and child.is_running)
         if self._exit_handlers.terminated and not (self._exit_handlers.in_step or self._strategy.waits):
-            self._saver.abandon_round()  # SIGTERM has waited for the optimizer that was stepping, if any
+            self._saver.abandon_step()  # SIGTERM has waited for the optimizer that was stepping, if any
         self._saver.close(unasked=last and state is TrainerState.NONE)
         self._frozen.comparison.close()
         self._header.trainer_state = state

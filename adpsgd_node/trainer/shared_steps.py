@@ -74,7 +74,7 @@ class SharedSteps:
             self._check_batch()
         if loop.rank.count > 1:
             # The last micro-batch must be real on each node, as its ranks exchange their gradients in it.
-            code = loop.on_all_ranks(lambda: _code_of(self._choose(step, 1, is_behind=is_behind)))
+            code = loop.ranks.on_all(lambda: _code_of(self._choose(step, 1, is_behind=is_behind)))
             return [code == StepKind.REAL] if code != _USUAL else None
         parts = loop.division.whole if may_divide and not loop.host.header.keeps_whole else 1
         return self._choose(step, parts or 1, is_behind=is_behind)

@@ -1,10 +1,10 @@
 """The work that a node adds to each optimizer step, in its order.
 
-A *round* is one step of each of the script's optimizers. `StepHooks` calls `Step` at three moments of it:
+A *training step* is one step of each of the script's optimizers. `StepHooks` calls `Step` at three moments of it:
 
 1. `begin`, before the first optimizer steps. The model is still that of the last step, so this is the last chance to
    undo a `load_state_dict`, to save a state that belongs to that model, and to leave the run. The loop then decides
-   whether the round is a *no-op step*, which changes nothing.
+   whether the training step is a *no-op step*, which changes nothing.
 2. `prepare`, before the last optimizer steps, when no backward pass needs the old parameters any more. It adds the
    deltas of exchanges. A no-op step has no `prepare`.
 3. `complete`, after the last optimizer has stepped. It publishes the parameters first and the counters second, so that
@@ -38,6 +38,7 @@ from adpsgd_node.trainer.late_join.late_start import LateStart
 from adpsgd_node.trainer.late_join.moments import MomentsSaver
 from adpsgd_node.trainer.late_log import LateLog
 from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.loop_steps import LoopSteps
 from adpsgd_node.trainer.model.decay import Position
 from adpsgd_node.trainer.model.frozen_saver import FrozenSaver
 from adpsgd_node.trainer.rate.gradient_sampler import GradientSampler
@@ -59,13 +60,14 @@ and backward pass, which lie amid torch's own work."""
 
 @dataclass(kw_only=True, eq=False)
 class Step:
-    """Calls the parts of a node in each round of optimizer steps."""
+    """Calls the parts of a node in each training step."""
 
     connection: DaemonConnection
     view: Header
     """The header as the script sees it; see `Node`."""
     training: Training
     loop: Loop
+    loop_steps: LoopSteps
     strategy: StepStrategy
     replica: Replica
     emulation: Emulation
@@ -97,7 +99,7 @@ class Step:
         """When the last step has ended, without the time for which the daemon has paused the script since."""
 
     def begin(self) -> bool:
-        """Begin a round, and return whether it is a no-op step."""
+        """Begin a training step, and return whether it is a no-op step."""
         if self._is_timed:
             self._timed_s = -self._bookkeeping_clock()
         self.loads.before_step()
@@ -106,7 +108,7 @@ class Step:
         self.saver.before_step()
         if self.view.leaving and not self.loop.defers_stop:
             self.leave_if_told()  # for a loop that does not check `should_stop`
-        no_op = self.loop.begin_step()
+        no_op = self.loop_steps.begin()
         if self.frozen.pruning.expected:
             self.frozen.pruning.before_step(no_op=no_op)
         if not no_op:
@@ -165,17 +167,17 @@ class Step:
             self._timed_s -= self._bookkeeping_clock()
         if loop.steps.accumulation > 1:
             loop.own_batch.divided.after_step()
-        # Read before `end_step`, in which the script may change its part, and so the weight.
+        # Read before `LoopSteps.end`, in which the script may change its part, and so the weight.
         weight = header.sample_weight if header.weight else 1.0
         if header.weighs_samples:
             weight *= self.late_start.part
-        taken = loop.end_step()
+        taken = self.loop_steps.end()
         if loop.steps.no_op:
             self.saver.after_step()
             self.exit_handlers.step_ended()
             if not ITERATIONS.in_block:
                 self.connection.link.check()
-            loop.stepped()
+            self.loop_steps.stepped()
             began, self._ended_at = self._ended_at, time.monotonic()
             self.emulation.exclude(self._ended_at - began)  # a dry step is no part of the next step's computing
             return
@@ -203,7 +205,7 @@ class Step:
             self.connection.link.check()
         if loop.steps.made == FROZEN_CHECK_STEP:
             self.frozen.comparison.check()
-        loop.stepped()
+        self.loop_steps.stepped()
         if self.strategy.acts:
             self.strategy.between_steps()
         if header.pause:

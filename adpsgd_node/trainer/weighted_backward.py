@@ -39,11 +39,11 @@ _checks_left: dict[int, int] = {}
 
 
 def backward_with(
-    weight: float, optimizers: Iterable[Any], backward: Callable[..., None], tensors: Any, *given: Any, **named: Any
+    weight: float, optimizers: Iterable[Any], backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any
 ) -> None:
     """Call `backward`, which has the arguments of `torch.autograd.backward`, and weight the optimizers' gradients."""
     if not _weighting.acquire(blocking=False):
-        backward(tensors, *given, **named)
+        backward(tensors, *args, **kwargs)
         return
     try:
         listed = [one for optimizer in optimizers for group in optimizer.param_groups for one in group["params"]]
@@ -52,7 +52,7 @@ def backward_with(
         _multiply_gradients(trained, 1 / weight)
         try:
             with _checking(trained) if _check_is_due(trained) else contextlib.nullcontext():
-                backward(tensors, *given, **named)
+                backward(tensors, *args, **kwargs)
         finally:  # a script may go on after running out of memory
             _separate_gradients(without_gradient)
             _multiply_gradients(trained, weight)

@@ -71,7 +71,7 @@ class AccumulatingScript:
             script.header.global_samples = int((1 + script.others) * script.header.samples)
 
         loop_of(script.node).listener = SimpleNamespace(
-            round_ended=stepped, pass_ended=lambda: None, before_finish=lambda: None
+            step_ended=stepped, pass_ended=lambda: None, before_finish=lambda: None
         )
         return script.model
 

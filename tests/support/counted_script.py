@@ -81,7 +81,7 @@ class CountedScript:
             return torch.tensor(batch)
 
         self.driver = loop.drive_by(PlainDriver(loop, has_loader=samples > 0))
-        loader = self._paced_loader(range(samples), collate) if samples else loop.count_by_steps()
+        loader = self._paced_loader(range(samples), collate) if samples else loop.steps.fix_batch_size()
         self.driver.begin(reading)
         variables = {"__name__": "__main__", "loader": loader, "optimizer": script.optimizer, "note": self.note}
         variables |= {"train": self.train, "backward": lambda: script.backward([0]), "update": script.step}

@@ -156,10 +156,10 @@ def next_of(reader: Any, *default: Any) -> Any:
 def calling(function: Callable[..., Any]) -> Callable[..., Any]:
     """Stand for the function in `NAME.next_batch(...)` or `NAME(...)`."""
 
-    def call(*given: Any, **named: Any) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
         if inspect.isgeneratorfunction(function):  # the call only makes the reader
-            return iter(each(function(*given, **named)))
-        part = tuple(one for one in (*given, *named.values()) if isinstance(one, str))
-        return READERS.read(getattr(function, "__self__", function), lambda: function(*given, **named), part)
+            return iter(each(function(*args, **kwargs)))
+        part = tuple(one for one in (*args, *kwargs.values()) if isinstance(one, str))
+        return READERS.read(getattr(function, "__self__", function), lambda: function(*args, **kwargs), part)
 
     return call

@@ -63,8 +63,8 @@ def patch_loaders(begin_pass: BeginPass) -> None:
         return feed
 
     @Patch.PASSES.over(DataLoader, "__init__")
-    def created(loader: DataLoader[Any], *given: Any, **named: Any) -> None:
-        create(loader, *given, **named)
+    def created(loader: DataLoader[Any], *args: Any, **kwargs: Any) -> None:
+        create(loader, *args, **kwargs)
         if _has_own_iter(loader) and not hasattr(type(loader).__iter__, _OWN):
             _wrap_own_iter(type(loader), begin_pass, iterate)
 

@@ -60,9 +60,9 @@ class FirstStep:
         own = optimizer.step
 
         @functools.wraps(own)
-        def step(this: Optimizer, *given: Any, **named: Any) -> Any:
+        def step(this: Optimizer, *args: Any, **kwargs: Any) -> Any:
             self._before_step(this)
-            return own(*given, **named)
+            return own(*args, **kwargs)
 
         step.before = {name: value for name, value in vars(optimizer).items() if name == "step"}  # type: ignore[attr-defined]
         self._own_steps[optimizer] = weakref.ref(step)

@@ -103,7 +103,7 @@ class PlainDriver(EpochDriver):
         """Follow the loop from the step in which the script has joined. reading: see `LoopLength`."""
         loop, restored = self.loop, self.loop.restored
         self._reading = self._latest_reading = reading
-        self._was_left = bool(loop.on_all_ranks(lambda: loop.host.header.agreement.was_left))
+        self._was_left = bool(loop.ranks.on_all(lambda: loop.host.header.agreement.was_left))
         self._training_readings = [reading] if reading else []
         if auto_options().replay_epochs:
             loop.check.restart.plan(range(0), "--replay-epochs is given")
@@ -114,7 +114,7 @@ class PlainDriver(EpochDriver):
         SCRIPT.driver, SCRIPT.recorded = self, {}
         has_resumed_here = restored.is_at_save and restored.by_script
         if not self._has_loader and not has_resumed_here and (loop.has_donor or loop.run().progress):
-            loop.skip_step(catching_up=True)  # the gradient is not that of the run's model
+            loop.no_ops.skip_next(catching_up=True)  # the gradient is not that of the run's model
         if not self._has_loader and self._rounds is not None:
             self._rounds.begin(None, reading, at_join=True)
 
@@ -202,7 +202,7 @@ class PlainDriver(EpochDriver):
         elif not ITERATIONS.in_block and self._is_at_end():  # a block ends well before the run does
             self.finish(FinishReason.LAST_STEP)
         elif this is not None and has_had_all_batches:
-            loop.made_last_step(this)
+            loop.epoch_ends.agree(this)
         elif loop.steps.scale < 1 and self._length:
             self._check_smaller_batch()
         if loop.rank.count > 1 and self.scheduler.uses is not None and not loop.steps.detached:
@@ -212,7 +212,7 @@ class PlainDriver(EpochDriver):
     def _is_at_end(self) -> bool:
         loop, run = self.loop, self.loop.run()
         if run.ended:
-            return not loop.is_leaving and loop.may_finish()
+            return not loop.is_leaving and loop.epoch_ends.may_finish()
         # A node that has trained alone has the run's model anyway, so it keeps its last step.
         if self._position.steps + 1 == self._length and loop.stops_alone and not loop.has_trained_alone:
             return run.target <= self.inferred_target
@@ -297,7 +297,7 @@ class PlainDriver(EpochDriver):
         if self._counter is None:
             log_decision(f"the script ends by its counter {counter.variable}", counter)
             self.has_counter = True
-            loop.count_by_steps()
+            loop.steps.fix_batch_size()
             if not loops.has_pass_in_each_round:
                 self.counts_steps = True
                 loop.set_step_unit(StepUnit.REFERENCE_BATCH)
@@ -314,7 +314,7 @@ class PlainDriver(EpochDriver):
         evidence = CounterEvidence(
             first_step=counter.shown + position.steps - made,
             loop_lengths=(made + counter.steps_left,),
-            run_length=loop.counter_step().length,
+            run_length=loop.steps.for_counter(loop.run()).length,
             saved_step=loop.steps.steps_at(saved_samples),
             saved_length=loop.steps.steps_at(saved_target),
         )
@@ -407,7 +407,7 @@ class PlainDriver(EpochDriver):
         this, run = self.loop.passes.current, self.loop.run()
         if this is None or not this.exhausted:
             return False
-        return 0 < run.target <= self._position.samples or self.loop.may_finish()
+        return 0 < run.target <= self._position.samples or self.loop.epoch_ends.may_finish()
 
     def loop_ended(self) -> None:
         super().loop_ended()
@@ -475,7 +475,7 @@ class PlainDriver(EpochDriver):
             if ITERATIONS.is_on:
                 ITERATIONS.pause()
             if loop.steps.detached and not self._has_loader:
-                loop.skip_step(catching_up=False)
+                loop.no_ops.skip_next(catching_up=False)
             if not is_last:  # the next stage has loops of its own
                 self._loops, self._counter, self._may_have_resumed = None, None, False
         if loop.memory.is_watching and (outer := loop.memory.outer_loop) is not None and outer.key == key:

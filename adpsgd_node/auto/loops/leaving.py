@@ -88,7 +88,7 @@ class EpochLeaving:
         if epoch.number in self._to_leave:
             if epoch.obstacle:
                 self._epochs.fail(epoch, epoch.obstacle)
-            loop.leave_epoch(this)
+            loop.data.leave_epoch(this)
             steps = self._epochs.record.epochs[epoch.number].loop.get("position", 0)
             loop.memory.leave(
                 Destination(epoch=epoch.number, in_pass=this.shape.size, step=steps, is_end_of_epoch=True)

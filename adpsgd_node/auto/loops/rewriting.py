@@ -80,8 +80,8 @@ def rewrite_main_files() -> None:
         return
 
     @Patch.MAIN_FILES.over(runpy, "_run_code")
-    def run_rewritten(code: CodeType, *given: Any, **named: Any) -> Any:
-        arguments = inspect.signature(run_code).bind(code, *given, **named).arguments
+    def run_rewritten(code: CodeType, *args: Any, **kwargs: Any) -> Any:
+        arguments = inspect.signature(run_code).bind(code, *args, **kwargs).arguments
         package = getattr(arguments.get("mod_spec"), "name", "").partition(".")[0]
         if arguments.get("mod_name") == "__main__" and package not in _FRAMEWORKS:
             # Python has given the source's warnings once.
@@ -90,7 +90,7 @@ def rewrite_main_files() -> None:
                 # The code differs if it is rewritten already, or comes from a `.pyc` file of another source.
                 if compile(source, path, "exec", dont_inherit=True) == code:
                     code = rewritten(source, path, "__main__") or code
-        return run_code(code, *given, **named)
+        return run_code(code, *args, **kwargs)
 
 
 def rewritten(source: bytes, path: str, module: str) -> CodeType | None:

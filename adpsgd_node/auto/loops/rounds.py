@@ -133,7 +133,7 @@ class RoundLeaving:
             return
         self.loop_ended()
         # A script with short epochs has few steps to replay, and would spend much time here.
-        if (loop.steps.made and not loop.on_all_ranks(self._has_room)) or not (stack := Stack()).loops:
+        if (loop.steps.made and not loop.ranks.on_all(self._has_room)) or not (stack := Stack()).loops:
             return
         running = _loop_over_steps(stack, reading)
         is_outermost = self._has_had_outermost = running is stack.loops[0]
@@ -235,13 +235,13 @@ class RoundLeaving:
         is_required = header.save_state > self._request or loop.is_leaving
         is_due = is_required or (events != self._events and self._has_room())
         if not is_alone:
-            is_due = bool(loop.on_all_ranks(lambda: is_due))
+            is_due = bool(loop.ranks.on_all(lambda: is_due))
         if is_due and not (self._batches is not None and self._place is None) and self._is_between_steps():
             self._events, self._request = events, header.save_state
             self._mark(chain)
         if loop.defers_stop and is_required:
             loop.defers_stop = False
-            loop.between_batches()
+            loop.data.between_batches()
         loop.defers_stop = is_alone and steps == 1 and chain.setup is not None and self._record.fullness < 1
 
     def _is_between_steps(self) -> bool:
@@ -326,9 +326,9 @@ class RoundLeaving:
         common = (
             set() if obstacle or loop.steps.made else set.intersection(*({one.round for one in plan} for plan in plans))
         )
-        end = loop.on_all_ranks(lambda: max(common, default=0))
+        end = loop.ranks.on_all(lambda: max(common, default=0))
         blocked = [mark for plan in plans for mark in plan if mark.obstacle and mark.round <= end]
-        chain.marked = loop.on_all_ranks(lambda: max((mark.round for mark in blocked), default=0))
+        chain.marked = loop.ranks.on_all(lambda: max((mark.round for mark in blocked), default=0))
         chain.ahead = [mark for mark in marks if chain.marked < mark.round <= end]
         if (obstacle := obstacle or (blocked[-1].obstacle if blocked else "")) and not loop.rank.index:
             inform(
@@ -343,7 +343,7 @@ class RoundLeaving:
         loop = self._loop
         if not chain.ahead:
             chain.stage = _Stage.RECORDING
-            if chain.is_outermost or chain.marked or loop.on_all_ranks(self._has_room):
+            if chain.is_outermost or chain.marked or loop.ranks.on_all(self._has_room):
                 self._read_setup(chain)
             else:
                 self.loop_ended()
@@ -367,7 +367,7 @@ class RoundLeaving:
 
     def _abandon_step(self) -> None:
         """Forget the step in the middle of which the script has joined."""
-        self._loop.abandon_step()
+        self._loop.no_ops.abandon_step()
         self._scheduler.accumulation.backwards, self._scheduler.step_weight = 0, 1.0
         ITERATIONS.pause()
         ITERATIONS.step_ended()

@@ -43,7 +43,9 @@ class StopVote:
         loop = self._loop
         if self._way_out(file, line) is None or loop.memory.is_catching_up:
             return False
-        return loop.rank.count > 1 or loop.uses is None or not loop.uses.has_unseen()  # one rank alone may ask
+        return (
+            loop.rank.count > 1 or loop.epoch_ends.uses is None or not loop.epoch_ends.uses.has_unseen()
+        )  # one rank alone may ask
 
     def loop_ended(self) -> None:
         """Record for the daemon whether votes have ended the run, so that an edit of the script continues it."""

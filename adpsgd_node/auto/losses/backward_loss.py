@@ -51,8 +51,8 @@ class BackwardLoss:
 
         @Patch.GRAD_SCALER.over(torch.amp.GradScaler, "update")
         @not_compiled
-        def updated(scaler: Any, *given: Any, **named: Any) -> None:
-            update(scaler, *given, **named)
+        def updated(scaler: Any, *args: Any, **kwargs: Any) -> None:
+            update(scaler, *args, **kwargs)
             self._of_step = None  # if the scaler has skipped the step, its losses must not add to those of the next
 
     def backward(self, tensors: Any, gradients: Any, weight: float = 1.0) -> None:

@@ -72,13 +72,13 @@ class SummedLoss:
         shrink = getattr(owner, name)
 
         @Patch.CLIPPING.over(owner, name)
-        def shrinking(*given: Any, **named: Any) -> Any:
+        def shrinking(*args: Any, **kwargs: Any) -> Any:
             if torch.compiler.is_compiling():
                 self._expected = None  # the compiled code repeats this, so that its step is not compared
             if self._expected is None:
-                return shrink(*given, **named)
+                return shrink(*args, **kwargs)
             expected = self._expected / self._size()
-            result = shrink(*given, **named)
+            result = shrink(*args, **kwargs)
             self._expected = expected * self._size()
             return result
 

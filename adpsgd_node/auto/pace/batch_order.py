@@ -38,7 +38,7 @@ class BatchOrder:
     def note_call(self, call: Call) -> None:
         """Note an outermost call with gradients."""
         if len(self._inputs) < MAX_TENSORS:
-            self._inputs += [values.clone() for values in sampled_inputs((call.given, call.named))]
+            self._inputs += [values.clone() for values in sampled_inputs((call.args, call.kwargs))]
 
     def iteration_ended(self, *, repeats_draws: bool) -> None:
         """repeats_draws: whether the iteration was dry, and the node has known all the script's generators in it."""

@@ -113,7 +113,7 @@ class PacedBatches(Batches):
         this, drawing, cadence = self._pass, self._drawing, self._cadence
         if this is None or drawing is None or this.handed >= self._block_until or ITERATIONS.is_passing:
             return self._plan_and_take()
-        self._assigned.loop.between_batches()
+        self._assigned.loop.data.between_batches()
         has_drawn_batch = drawing.this.taken < self._drawn_until
         is_open = torch.is_grad_enabled() and not (drawing.this.dropped or self._assigned.loop.steps.detached)
         if not is_open or (kind := cadence.next_in_block(this, has_drawn_batch=has_drawn_batch)) is None:
@@ -224,7 +224,7 @@ class PacedBatches(Batches):
                 if this is self._cadence.current:
                     self._cadence.no_batch()
                 self._end(drawing, this)
-            loop.between_batches()
+            loop.data.between_batches()
             batch = self._copy(is_short=self._lacks_short_batch and this.handed + 1 == this.length)
             self._copies_had += 1
         else:
@@ -236,7 +236,7 @@ class PacedBatches(Batches):
         inner = drawing.this
         if self._stream_has_ended or (inner.shape is not None and drawing.draw(inner.taken) is None):
             return NO_BATCH
-        if not self._assigned.loop.goes_on(drawing):
+        if not self._assigned.loop.data.goes_on(drawing):
             return NO_BATCH
         # Within an iteration, the data set's transforms would otherwise get the draws that dry iterations repeat.
         with ITERATIONS.passing():
@@ -307,7 +307,7 @@ class PacedBatches(Batches):
             if self._cadence.batches_to_leave:
                 self._assigned.loop.passes.exhaust(drawing.this)
             else:
-                self._assigned.loop.end_pass(drawing.this)
+                self._assigned.loop.data.end_pass(drawing.this)
         raise self._ended()
 
     def _along_with_partner(self) -> Any:

@@ -34,7 +34,7 @@ class Pieces:
         """Note the first call with gradients of a micro-batch."""
         if len(self._drawn) < 2:
             self._drawn.append({name for name, state in _states().items() if state != self._states.get(name)})
-            plain = (one for one in tensors_in((call.given, call.named)) if type(one) is Tensor and one.ndim)
+            plain = (one for one in tensors_in((call.args, call.kwargs)) if type(one) is Tensor and one.ndim)
             self._inputs += [one for one in plain if one.layout is torch.strided and not one.is_nested][:1]
 
     def are_of_one_batch(self, count: int) -> bool:

@@ -62,7 +62,7 @@ class StepCadence:
         if not self._knows_order:
             order = self._order
             # Only the ranks' own inputs show the order, so rank 0 decides.
-            is_known, is_fixed = divmod(self._loop.on_all_ranks(lambda: 2 * order.is_known + order.is_fixed), 2)
+            is_known, is_fixed = divmod(self._loop.ranks.on_all(lambda: 2 * order.is_known + order.is_fixed), 2)
             self._knows_order, self._scheduler.has_same_batches = bool(is_known), bool(is_fixed)
         self._plan = self._scheduler.plan()
         self._scheduler.begin_step(self._plan)

@@ -64,9 +64,9 @@ class TrueBatches(PacedBatches):
         assert isinstance(drawing, WholeDrawing), "the run shares only its backward passes"
         loop = self._assigned.loop
         if wants_copy:
-            loop.between_batches()
+            loop.data.between_batches()
         else:
-            loop.goes_on(drawing)
+            loop.data.goes_on(drawing)
         with ITERATIONS.passing():
             batch = self._load(drawing)
         if batch is NO_BATCH:

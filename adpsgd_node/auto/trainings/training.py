@@ -55,7 +55,7 @@ class ScriptTraining:
         when_agreed(node, self._agreed)
         if loop.rank.index == 0:
             loop.summarize = Summary(loop, subject).update
-            loop.pass_watcher = SAVED.missed = MissedEpochs(loop, functools.partial(announce_epochs, node))
+            loop.data.pass_watcher = SAVED.missed = MissedEpochs(loop, functools.partial(announce_epochs, node))
 
     def _agreed(self, _has_loaded: bool) -> None:
         self.record.note_end()

@@ -1,7 +1,7 @@
 """Follow a training loop that was written for one machine, as a state machine without torch.
 
 A script counts epochs, batches and the calls of its scheduler, while a run counts the samples of all nodes. The classes
-here translate between the two. `trainer/loop.py` tells them what the script does, and how far the run is:
+here translate between the two. The `Loop` of `trainer/` tells them what the script does, and how far the run is:
 
 - `Passes` hears when a *pass* (one iteration over a loader) begins or ends, and of each batch and backward pass. It
   decides which epoch a pass belongs to, where the pass ends, and which batches a step has trained.

@@ -211,6 +211,8 @@ class Passes:
         """The shape of the training data's epochs; None for a stream, or while it is not known."""
         self.first_epoch = 0
         """The epoch at which the script's loop began."""
+        self.jumps = False
+        """Whether the loop counts no epochs, and so goes straight to the run's epoch."""
         self.trained = 0
         """Number of training passes so far."""
         self.step_batches = 0

@@ -13,7 +13,9 @@ its loader) of epochs that the run has trained already; see `passes.py`.
 from __future__ import annotations
 
 import enum
+import functools
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from adpsgd_node.core.loop.passes import Batch, EpochShape, Pass, Passes, Run
@@ -159,6 +161,12 @@ class Steps:
         self.made, self.samples = self.made + 1, self.samples + samples
         return samples
 
+    def fix_batch_size(self) -> None:
+        """Fix the samples in a step of a script without a data set of known size, so that they convert to steps."""
+        if self.passes.shape is None and not self.batch_size:
+            spans = (span for batch in self.passes.last_step or () for span in batch.spans)
+            self.batch_size = sum(map(len, spans)) or 1
+
     def detach(self) -> None:
         """Note that the script has left the run."""
         self.detached = True
@@ -229,6 +237,24 @@ class Steps:
             trained = run.progress + run.extra  # steps may differ in size
             return run.steps * run.progress // trained if run.extra else run.steps, round(count * trained / run.steps)
         return self.steps_at(run.progress, scale), self.samples_at(count, scale)
+
+    def in_samples(self, count: int, *, reference: bool = False) -> Callable[[], int]:
+        """Return a function that gives the samples in `count` steps, by the size of the script's present steps.
+
+        reference: whether these are steps of the reference batch, whatever the script's own numbers mean.
+        """
+        convert = functools.cache(functools.partial(self.samples_at, count))
+        return lambda: convert(self.ratio if reference else self.scale)
+
+    def for_counter(self, run: Run) -> RunSteps:
+        """Return the step that a counter is to show, and the run's length in steps, which is 0 without a target."""
+        # Extra samples that this node still owes will hold the run back, so the counter must not show them.
+        done = self.steps_at(run.progress - run.pending_extra)
+        return RunSteps(done, run.target and self.steps_at(run.target - 1) + 1)
+
+    def of_run(self, run: Run) -> RunSteps | None:
+        """Return the run's progress and length in steps of one machine; None if the run has no target."""
+        return RunSteps(self.steps_at(run.progress), self.steps_at(run.target - 1) + 1) if run.target else None
 
     def skipping(self, run: Run) -> bool:
         """Return whether the latest training pass is for an epoch that the run had trained already."""

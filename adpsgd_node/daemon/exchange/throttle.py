@@ -273,10 +273,10 @@ class MeteredCoroutine(Coroutine[Any, Any, T]):
     def __next__(self) -> Any:
         return self.send(None)
 
-    def _step(self, go_on: Callable[..., Any], *given: Any) -> Any:
+    def _step(self, go_on: Callable[..., Any], *args: Any) -> Any:
         """Run the coroutine until it waits again, by its method `go_on`, and report the processor time of that."""
         began = time.thread_time()
         try:
-            return go_on(*given)
+            return go_on(*args)
         finally:
             self._spent(time.thread_time() - began + LOOP_S)

@@ -78,19 +78,19 @@ class FileWatch:
         self._reporting: set[int] = set()
         """The threads that are reporting a call, and whose further calls are therefore ours."""
 
-    def save(self, save: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
+    def save(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Replace `torch.save(obj, f)` and safetensors' `serialize_file(tensors, filename)`."""
-        target = given[1] if len(given) > 1 else named.get("f", named.get("filename"))
-        content = given[0] if given else named
+        target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
+        content = args[0] if args else kwargs
         self._report(lambda: self._announce_save(content))
         with contextlib.ExitStack() as call, contextlib.ExitStack() as saving:
             draft = self._share(lambda shared: saving.enter_context(shared.saving(_real_path(target))))
             # A draft only replaces the name, so the earlier file can stay in place for the other scripts to read.
             self._report(lambda: self._change(call, _real_path(target), Change.UNLINK if draft else Change.OVERWRITE))
             if draft:
-                name = "f" if "f" in named else "filename"
-                given, named = ((content, draft, *given[2:]), named) if given[1:] else (given, named | {name: draft})
-            result = save(*given, **named)
+                name = "f" if "f" in kwargs else "filename"
+                args, kwargs = ((content, draft, *args[2:]), kwargs) if args[1:] else (args, kwargs | {name: draft})
+            result = save(*args, **kwargs)
         if self.files is not None:
             self._report(self.files.saved)
         if self.saves is not None:
@@ -98,11 +98,11 @@ class FileWatch:
                 self.saves.saved(content, target)
         return result
 
-    def open(self, open_: Callable[..., Any], /, file: Any, mode: str = "r", *given: Any, **named: Any) -> Any:
+    def open(self, open_: Callable[..., Any], /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         """Replace the built-in `open`."""
         files = self.files
         if self.shared is not None and isinstance(mode, str) and (copy := self._copy_to_open(self.shared, file, mode)):
-            opened = open_(copy, mode, *given, **named)
+            opened = open_(copy, mode, *args, **kwargs)
             if "r" not in mode:
                 self.shared.opened_copy(_real_path(file), opened)
             return opened
@@ -115,18 +115,18 @@ class FileWatch:
             elif self.listeners:
                 self._report(lambda: self._notify(_real_path(file), writes=False))
             try:
-                return open_(file, mode, *given, **named)
+                return open_(file, mode, *args, **kwargs)
             except FileNotFoundError:
                 if files is None or not self._report(lambda: files.fetch_missing(_real_path(file))):
                     raise
-            return open_(file, mode, *given, **named)
+            return open_(file, mode, *args, **kwargs)
         if "b" in mode and "a" not in mode:
             self._report(lambda: self._announce_save(None))
         change = Change.APPEND if "a" in mode else Change.MODIFY if "r" in mode else Change.OVERWRITE
         is_refused = "x" in mode and self._is_taken(_real_path(file))
         with contextlib.ExitStack() as call:
             path = None if is_refused else self._report(lambda: self._change(call, _real_path(file), change))
-            opened = open_(file, mode, *given, **named)
+            opened = open_(file, mode, *args, **kwargs)
         with self._never_failing():
             if path and files is not None:
                 files.opened(opened, OpenFile.of(path, opened, mode, by_library=_is_called_by_library()))
@@ -173,13 +173,13 @@ class FileWatch:
                 with self._unless_rival_was_first(found):
                     remove(path, dir_fd=dir_fd)
 
-    def link(self, link: Callable[..., None], /, src: Any, dst: Any, *given: Any, **named: Any) -> None:
+    def link(self, link: Callable[..., None], /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
         """Replace `os.symlink` and `os.link`, by which a script may mark its best checkpoint."""
-        path = _named_path(dst, named.get("dir_fd", named.get("dst_dir_fd")))
+        path = _named_path(dst, kwargs.get("dir_fd", kwargs.get("dst_dir_fd")))
         with contextlib.ExitStack() as call:
             if not self._is_taken(path):
                 self._report(lambda: self._change(call, path, Change.OVERWRITE))
-            link(src, dst, *given, **named)
+            link(src, dst, *args, **kwargs)
 
     def truncate(self, truncate: Callable[..., None], /, path: Any, length: int) -> None:
         """Replace `os.truncate`."""
@@ -187,14 +187,16 @@ class FileWatch:
             self._report(lambda: self._change(call, _real_path(path), Change.MODIFY))
             truncate(path, length)
 
-    def utime(self, utime: Callable[..., None], /, path: Any, *given: Any, **named: Any) -> None:
+    def utime(self, utime: Callable[..., None], /, path: Any, *args: Any, **kwargs: Any) -> None:
         """Replace `os.utime`, as a copy that `shutil` gives another time would no longer match its seal."""
         with contextlib.ExitStack() as call:
             if (files := self.files) is not None and files.protects and not self._is_ours():
-                found = _named_path(path, named.get("dir_fd"))
-                if (found := _real_path(found) if named.get("follow_symlinks", True) else found) in files.journal.paths:
+                found = _named_path(path, kwargs.get("dir_fd"))
+                if (
+                    found := _real_path(found) if kwargs.get("follow_symlinks", True) else found
+                ) in files.journal.paths:
                     call.enter_context(files.journal.changing(found, Change.APPEND))
-            utime(path, *given, **named)
+            utime(path, *args, **kwargs)
 
     def mkdir(self, mkdir: Callable[..., None], /, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
         """Replace `os.mkdir`. A script can create the folder of an epoch a second time."""
@@ -214,20 +216,20 @@ class FileWatch:
             if not (self.files and self.files.is_gone_by_restart(found)):
                 rmdir(path, dir_fd=dir_fd)
 
-    def rmtree(self, rmtree: Callable[..., None], /, path: Any, *given: Any, **named: Any) -> None:
+    def rmtree(self, rmtree: Callable[..., None], /, path: Any, *args: Any, **kwargs: Any) -> None:
         """Replace `shutil.rmtree`, which fails for a missing folder before it calls any of the other functions."""
-        if not (self.files and self.files.is_gone_by_restart(_named_path(path, named.get("dir_fd")))):
-            rmtree(path, *given, **named)
+        if not (self.files and self.files.is_gone_by_restart(_named_path(path, kwargs.get("dir_fd")))):
+            rmtree(path, *args, **kwargs)
 
-    def stat(self, stat: Callable[..., os.stat_result], /, path: Any, **named: Any) -> os.stat_result:
+    def stat(self, stat: Callable[..., os.stat_result], /, path: Any, **kwargs: Any) -> os.stat_result:
         """Replace `os.stat`, in which `os.path.exists` and the like end, once other scripts are in the folder."""
-        copy = named.get("dir_fd") is None and self._share(lambda shared: shared.to_read(_real_path(path)))
-        return stat(copy or path, **named)
+        copy = kwargs.get("dir_fd") is None and self._share(lambda shared: shared.to_read(_real_path(path)))
+        return stat(copy or path, **kwargs)
 
-    def lock(self, lock: Callable[..., Any], file: Any, /, *given: Any) -> Any:
+    def lock(self, lock: Callable[..., Any], file: Any, /, *args: Any) -> Any:
         """Replace `fcntl.flock` and `fcntl.lockf` likewise, as scripts may take turns to prepare their data."""
         self._share(lambda shared: shared.before_lock(file if isinstance(file, int) else file.fileno()))
-        return lock(file, *given)
+        return lock(file, *args)
 
     def look_for_company(self) -> None:
         """Patch the further functions once another node's script is in the folder."""
@@ -448,8 +450,8 @@ class _Patch:
             if original in functions:
                 functions.add(self)
 
-    def __call__(self, /, *given: Any, **named: Any) -> Any:
-        return self._call(*given, **named)
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._call(*args, **kwargs)
 
     def __reduce__(self) -> str:
         return self._name  # copy and pickle it by its name, as a function
@@ -499,8 +501,8 @@ def _replacements(module: ModuleType) -> list[tuple[object, str, object]]:
     save = module.save
 
     @functools.wraps(save)
-    def watched_save(*given: Any, **named: Any) -> Any:
-        return WATCHED.save(save, *given, **named)
+    def watched_save(*args: Any, **kwargs: Any) -> Any:
+        return WATCHED.save(save, *args, **kwargs)
 
     return [(module, "save", watched_save), (sys.modules["torch"], "save", watched_save)]
 

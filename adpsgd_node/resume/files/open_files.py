@@ -141,16 +141,16 @@ class OpenFiles:
                     found.append((file, self._files[file]))
         return found
 
-    def _call(self, raw: io.FileIO, name: str, opened: OpenFile, around: Around, /, *given: Any) -> Any:
+    def _call(self, raw: io.FileIO, name: str, opened: OpenFile, around: Around, /, *args: Any) -> Any:
         method = getattr(type(raw), name)
         if name == "close":
             _unwatch(raw)
         if os.getpid() != self._pid or raw.closed or not opened.has_its_name:
-            return method(raw, *given)
-        if name == "write" and not opened.is_text and isinstance(given[0], bytes | memoryview):
-            opened.use = Use.STREAM if bytes(given[0][:8]).startswith(_ARCHIVES) else opened.use
+            return method(raw, *args)
+        if name == "write" and not opened.is_text and isinstance(args[0], bytes | memoryview):
+            opened.use = Use.STREAM if bytes(args[0][:8]).startswith(_ARCHIVES) else opened.use
         with around(opened, name):
-            return method(raw, *given)
+            return method(raw, *args)
 
 
 def mapped_files() -> set[str]:

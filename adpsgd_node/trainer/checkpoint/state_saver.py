@@ -165,7 +165,7 @@ class StateSaver:
             self.save_if_requested()
         self._between_steps = False
 
-    def abandon_round(self) -> None:
+    def abandon_step(self) -> None:
         """Note that the script ends while no optimizer steps. Each optimizer's state is whole, and can be saved."""
         self._between_steps = True
 

@@ -261,9 +261,9 @@ class StepInputs:
         self._models = [model, *_compiled_wrappers(model)]
         read = not_compiled(self._read)
 
-        def hook(*given: Any) -> None:
+        def hook(*args: Any) -> None:
             if not torch.compiler.is_compiling():  # its wrapper shows the inputs of a compiled model
-                read(*given)
+                read(*args)
 
         parts = _called_parts(model) if thorough else model.children()
         self._handles = [part.register_forward_pre_hook(hook, with_kwargs=True) for part in (*self._models, *parts)]
@@ -286,11 +286,11 @@ class StepInputs:
         for handle in self._handles:
             handle.remove()
 
-    def _read(self, module: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def _read(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         number = self._step - self._steps.start
         if self._complete or not 0 <= number <= len(self._inputs) or not torch.is_grad_enabled():
             return
-        tensors = list(itertools.islice(_tensors((given, named), 4 if self._thorough else 2), MAX_HASHED_INPUTS))
+        tensors = list(itertools.islice(_tensors((args, kwargs), 4 if self._thorough else 2), MAX_HASHED_INPUTS))
         if self._thorough:  # what is computed from the weights differs between nodes, whatever their batches
             tensors = [one for one in tensors if one.grad_fn is None]
         if tensors:

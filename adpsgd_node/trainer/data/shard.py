@@ -115,9 +115,9 @@ class Shard(IterableDataset[Any]):
     def _restoring(self, load: Callable[..., Any]) -> Callable[..., Any]:
         """Return the stream's `load_state_dict`, extended so that no rows are skipped after it."""
 
-        def load_state_dict(*given: Any, **named: Any) -> Any:
+        def load_state_dict(*args: Any, **kwargs: Any) -> Any:
             self._cursor.skip_nothing()  # the restored stream continues at its own position
-            return load(*given, **named)
+            return load(*args, **kwargs)
 
         return load_state_dict
 

@@ -29,7 +29,7 @@ class BaseDriver(LoopDriver):
 
     def __init__(self, loop: Loop) -> None:
         super().__init__()
-        self.loop, self.is_between_epochs = loop, loop.is_between_epochs
+        self.loop, self.is_between_epochs = loop, loop.data.is_between_epochs
         self.target_is_open = loop.host.target_steps > 0
 
     def _evidence(self) -> EpochEvidence:
@@ -142,7 +142,7 @@ class BaseDriver(LoopDriver):
         """Return whether `--steps` must not be converted yet, as the run keeps the first target that it gets."""
         loop = self.loop
         is_early = loop.steps.made < min(loop.host.target_steps, REFERENCE_STEPS)
-        return is_early and loop.has_donor and loop.expects_reference and loop.own_batch.lacks_reference
+        return is_early and loop.has_donor and loop.restored.expects_reference and loop.own_batch.lacks_reference
 
     @property
     def last_pass_has_ended(self) -> bool:

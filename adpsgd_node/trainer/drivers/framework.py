@@ -33,7 +33,7 @@ class TrainerDriver(BaseDriver):
         samples: returns that length, which changes if the reference batch becomes known later.
         """
         count, self.target_is_open = self.loop.host.target_steps, True
-        self._length = self.loop.in_samples(count, reference=True) if count else samples
+        self._length = self.loop.steps.in_samples(count, reference=True) if count else samples
         self.update_target()
 
     def position(self) -> int:

@@ -33,7 +33,7 @@ class NumberedSteps(EpochDriver):
             run, earlier = loop.run(), header.script_target  # the daemon may not have read the newest target yet
             reached, target = loop.steps.place(count, run)
             if loop.steps.has_divided:
-                reached = min(reached, loop.counter_step().done)
+                reached = min(reached, loop.steps.for_counter(loop.run()).done)
             # If steps differ in size, the target in samples is an estimate. It is renewed when it is off by more than a
             # tenth of what is left, and so more often toward the end.
             is_off = abs(target - header.script_target) > (target - run.progress) / 10 or loop.passes.shape is not None
@@ -51,7 +51,7 @@ class NumberedSteps(EpochDriver):
             if (ended or is_last) and before < count - 1 and not loop.steps.detached:
                 if not loop.host.keeps_best():
                     self.finish(FinishReason.LAST_STEP)
-                loop.skip_step(catching_up=False)
+                loop.no_ops.skip_next(catching_up=False)
                 yield count - 1
             if ended or is_last or (is_own_target and step >= count):
                 return

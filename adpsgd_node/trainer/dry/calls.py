@@ -172,7 +172,7 @@ class Calls:
         """Compute a call of a real iteration."""
         self._of_step.add(site)
         if not (remembers and site in self.usual):
-            return call.function(*call.given, **call.named)
+            return call.function(*call.args, **call.kwargs)
         count = self._counts[site] = self._counts.get(site, 0) + 1
         return self._record((site, count), call, has_backward=True)
 
@@ -203,7 +203,7 @@ class Calls:
 
     def _match(self, key: Key, record: _Record, call: Call, inputs: list[Tensor]) -> _Match:
         """Compare a call with the remembered one, and append its tensors to `inputs`."""
-        is_alike = outline((call.given, call.named), inputs) == record.arguments
+        is_alike = outline((call.args, call.kwargs), inputs) == record.arguments
         if is_alike and all(map(Kept.is_like, record.inputs, inputs)):
             if record.has_samples:
                 self._drop_overwritten(key, record)
@@ -261,7 +261,7 @@ class Calls:
     def _run(self, site: Site, call: Call) -> Any:
         """Compute a usual call, and note whether the ranks communicate in it."""
         if not self._has_ranks or site in self._collective:
-            return call.function(*call.given, **call.named)
+            return call.function(*call.args, **call.kwargs)
         before = collectives.count_collectives()
         result = call.run()
         if collectives.count_collectives() != before:
@@ -285,7 +285,7 @@ class Calls:
 
         keep = functools.partial(self.budget.keep, copies=site in self._copied, has_backward=has_backward)
         tensors: list[Tensor] = []
-        arguments = outline((call.given, call.named), tensors)
+        arguments = outline((call.args, call.kwargs), tensors)
         inputs = [keep(tensor, is_activation=tensor.requires_grad) for tensor in tensors]
         events, sizes = self.events, _sizes_of_containers(call)
         states = self._generators.before_call() if self._generators.of_devices else ()
@@ -380,4 +380,4 @@ def _is_scalar(kept: Kept) -> bool:
 
 def _sizes_of_containers(call: Call) -> list[int]:
     """Return what shows that a call has added its results to an argument."""
-    return [len(one) for one in (*call.given, *call.named.values()) if isinstance(one, dict | list)]
+    return [len(one) for one in (*call.args, *call.kwargs.values()) if isinstance(one, dict | list)]

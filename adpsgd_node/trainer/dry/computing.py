@@ -24,22 +24,22 @@ class Call(NamedTuple):
     """One call of a module, a loss function, a compiled function or `autograd.grad`."""
 
     function: Callable[..., Any]
-    given: tuple[Any, ...]
-    named: dict[str, Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
     module: nn.Module | None
     """The called module, or the model for a compiled function, which may call any part of it."""
     name: str
     is_of_module: bool = False
 
     def run(self) -> Any:
-        return self.function(*self.given, **self.named)
+        return self.function(*self.args, **self.kwargs)
 
     def with_values(self) -> Call:
         """Return the call with true tensors. A compiled function or C++ code would not ask a `Deferred` for them."""
-        if not any(type(tensor) is Deferred for tensor in tensors_in((self.given, self.named))):
+        if not any(type(tensor) is Deferred for tensor in tensors_in((self.args, self.kwargs))):
             return self
-        given, named = mapped((self.given, self.named), Deferred.value, Deferred)
-        return self._replace(given=given, named=named)
+        args, kwargs = mapped((self.args, self.kwargs), Deferred.value, Deferred)
+        return self._replace(args=args, kwargs=kwargs)
 
 
 def present_mode(device_type: str) -> Callable[[], contextlib.AbstractContextManager[None]]:

@@ -270,7 +270,7 @@ class Iterations:
     def call(self, site: Site, call: Call) -> Any:
         """Compute or repeat an outermost call."""
         if threading.get_ident() != self._thread or torch._C._are_functorch_transforms_active():
-            return call.function(*call.given, **call.named)
+            return call.function(*call.args, **call.kwargs)
         if self._is_on_cuda and cuda_graphs.is_capturing():  # the graph must get all of the call's kernels
             with self.passing():
                 return call.run()
@@ -295,7 +295,7 @@ class Iterations:
         if may_be_use and (is_evaluation or not self._is_open) and call.module is not None:
             self._tell_use(site[1:], call.module, copies=False)
             if not self.is_on:
-                return call.function(*call.given, **call.named)
+                return call.function(*call.args, **call.kwargs)
         if is_evaluation and self._has_stepped and not has_gradients and self._stand_ins.kept:
             self._make_room_for_validation(site)
         if self._is_open and site[0] not in self._called and call.module is not None:
@@ -305,7 +305,7 @@ class Iterations:
             self._watch_losses(is_on=False)
         try:
             if not (self._is_open or has_gradients):  # a validation
-                return call.function(*call.given, **call.named)
+                return call.function(*call.args, **call.kwargs)
             if not self.is_dry and (has_gradients or self._remembers) and not self._has_computed:
                 self._begin_to_compute()
             if self.watcher is not None and has_gradients and call.module is not None and self._is_open:
@@ -346,16 +346,16 @@ class Iterations:
             self._called.add(key)
             self.on_new_module(module)
 
-    def compiled_call(self, site: Site, function: Callable[..., Any], given: Any, named: Any, name: str) -> Any:
+    def compiled_call(self, site: Site, function: Callable[..., Any], args: Any, kwargs: Any, name: str) -> Any:
         """Compute or repeat the call of a compiled function, which may call any part of the model."""
-        return self.call(site, Call(function, given, named, self._model, name))
+        return self.call(site, Call(function, args, kwargs, self._model, name))
 
-    def grad(self, site: Site, grad: Grad, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def grad(self, site: Site, grad: Grad, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Compute or repeat a call of `autograd.grad`."""
         self._steps_without_backward = -1
-        if self.is_dry and len(given) <= 3:
+        if self.is_dry and len(args) <= 3:
             grad = functools.partial(true_gradients, grad, list(self.calls.repeated))
-        return self.call(site, Call(grad, given, named, None, "torch.autograd.grad"))
+        return self.call(site, Call(grad, args, kwargs, None, "torch.autograd.grad"))
 
     def _begin_to_compute(self) -> None:
         """Free what the last real iteration has left, before this one takes its memory."""
@@ -374,11 +374,11 @@ class Iterations:
 
     # Backward passes
 
-    def backward(self, backward: Callable[..., None], grad: Grad, tensors: Any, *given: Any, **named: Any) -> None:
+    def backward(self, backward: Callable[..., None], grad: Grad, tensors: Any, *args: Any, **kwargs: Any) -> None:
         """Run a backward pass with the iteration's weight, or leave it out. backward, grad: torch's own functions."""
         # Reentrant checkpointing makes further calls inside the script's own, on a GPU in another thread.
         if self._is_in_backward or threading.get_ident() != self._thread:
-            backward(tensors, *given, **named)
+            backward(tensors, *args, **kwargs)
             return
         if self._is_on_cuda and cuda_graphs.is_capturing():
             raise cuda_graphs.hidden_backward_error("captures its backward pass in a CUDA graph")
@@ -401,15 +401,15 @@ class Iterations:
         was_passing, self.is_passing, self._is_in_backward = self.is_passing, True, True
         try:
             if self.is_dry:
-                self._leave_out_backward(grad, sites, tensors, *given, **named)
+                self._leave_out_backward(grad, sites, tensors, *args, **kwargs)
             else:
                 if self._stand_ins.given:
                     self._stand_ins.remove()
                 self._has_real_backward = True
                 if self.weight == 1:
-                    backward(tensors, *given, **named)
+                    backward(tensors, *args, **kwargs)
                 else:
-                    backward_with(self.weight, self._optimizers, backward, tensors, *given, **named)
+                    backward_with(self.weight, self._optimizers, backward, tensors, *args, **kwargs)
             if self.calls.remembers:
                 self.calls.budget.after_backward()
         finally:
@@ -422,7 +422,7 @@ class Iterations:
         """Note that the latest backward pass may only have collected gradients, and so makes no later step real."""
         self._has_stray_backward = self.only_looks = True
 
-    def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, *given: Any, **named: Any) -> None:
+    def _leave_out_backward(self, grad: Grad, sites: tuple[Site, ...], tensors: Any, *args: Any, **kwargs: Any) -> None:
         """Do what the script can see of a backward pass. The further arguments are those of `autograd.backward`."""
         calls = self.calls
         self._has_dry_backward = True
@@ -437,7 +437,7 @@ class Iterations:
             return
         if may_be_other:
             self._note_parameters()
-        options = dict(zip(_BACKWARD_OPTIONS, given, strict=False), **named)
+        options = dict(zip(_BACKWARD_OPTIONS, args, strict=False), **kwargs)
         repeated = list(calls.repeated)
         starts = listed(tensors) + [tensor for call in repeated for tensor in call.inputs if tensor.requires_grad]
         nodes = nodes_behind(starts)

@@ -55,18 +55,18 @@ def _patch_modules() -> None:
 
     @Patch.DRY_CALLS.over(nn.Module, "__call__")
     @not_traced
-    def called(self: nn.Module, /, *given: Any, **named: Any) -> Any:
+    def called(self: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         # A loss module of torch only calls its function, and a script may create a new one in each iteration.
         if ITERATIONS.is_passing or is_dynamo_compiling() or type(self).__module__ == _LOSS_MODULES:
             # These are the lines of torch's own function. Calling that would make each layer's call slower.
             if self._compiled_call_impl is not None:
-                return self._compiled_call_impl(*given, **named)
-            return self._call_impl(*given, **named)  # type: ignore[no-untyped-call]
+                return self._compiled_call_impl(*args, **kwargs)
+            return self._call_impl(*args, **kwargs)  # type: ignore[no-untyped-call]
         caller = sys._getframe(1)  # as in `_site_of`, which would be a further call in each step
         if type(self).__call__ is not called and caller.f_back:  # all compiled modules come through one `__call__`
             caller = caller.f_back
         site = id(self), id(caller.f_code), caller.f_lasti, self.training
-        return ITERATIONS.call(site, Call(call, (self, *given), named, self, type(self).__name__, True))
+        return ITERATIONS.call(site, Call(call, (self, *args), kwargs, self, type(self).__name__, True))
 
 
 def _patch_taking(name: str) -> None:
@@ -75,13 +75,13 @@ def _patch_taking(name: str) -> None:
 
     @Patch.MODEL_USES.over(nn.Module, name)
     @not_traced
-    def taken(self: nn.Module, /, *given: Any, **named: Any) -> Any:
+    def taken(self: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         if ITERATIONS.is_passing or is_dynamo_compiling():
-            return take(self, *given, **named)
+            return take(self, *args, **kwargs)
         if not str(sys._getframe(1).f_globals.get("__name__")).startswith("adpsgd_node."):
             ITERATIONS.weights_are_taken(_site_of(self), self)
         with ITERATIONS.passing():
-            return take(self, *given, **named)
+            return take(self, *args, **kwargs)
 
 
 def _patch_moving() -> None:
@@ -90,15 +90,15 @@ def _patch_moving() -> None:
 
     @Patch.MODEL_USES.over(nn.Module, "_apply")
     @not_traced
-    def applied(self: nn.Module, convert: Callable[[Any], Any], /, *given: Any, **named: Any) -> Any:
+    def applied(self: nn.Module, convert: Callable[[Any], Any], /, *args: Any, **kwargs: Any) -> Any:
         if ITERATIONS.is_passing or is_dynamo_compiling():
-            return apply(self, convert, *given, **named)  # type: ignore[no-untyped-call]
+            return apply(self, convert, *args, **kwargs)  # type: ignore[no-untyped-call]
         if (first := next(self.parameters(), None)) is not None:
             converted = convert(torch.empty(0, dtype=first.dtype, device=first.device))
             if (converted.device, converted.dtype) != (first.device, first.dtype):
                 ITERATIONS.weights_are_taken(_site_of(self), self)
         with ITERATIONS.passing():
-            return apply(self, convert, *given, **named)  # type: ignore[no-untyped-call]
+            return apply(self, convert, *args, **kwargs)  # type: ignore[no-untyped-call]
 
 
 def _patch_compile() -> None:
@@ -113,10 +113,10 @@ def _patch_compile() -> None:
 
         @functools.wraps(compiled)
         @not_traced
-        def called(*given: Any, **named: Any) -> Any:
+        def called(*args: Any, **kwargs: Any) -> Any:
             if is_dynamo_compiling() or ITERATIONS.is_passing:
-                return compiled(*given, **named)
-            return ITERATIONS.compiled_call(_site_of(compiled), compiled, given, named, name)
+                return compiled(*args, **kwargs)
+            return ITERATIONS.compiled_call(_site_of(compiled), compiled, args, kwargs, name)
 
         return called
 
@@ -126,18 +126,18 @@ def _patch_autograd() -> None:
 
     @Patch.DRY_BACKWARD.over(torch.autograd, "backward")
     @not_compiled
-    def went_backward(tensors: Any, *given: Any, **named: Any) -> None:
+    def went_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
         if ITERATIONS.is_on:
-            ITERATIONS.backward(backward, grad, tensors, *given, **named)
+            ITERATIONS.backward(backward, grad, tensors, *args, **kwargs)
         else:
-            backward(tensors, *given, **named)
+            backward(tensors, *args, **kwargs)
 
     @Patch.DRY_BACKWARD.over(torch.autograd, "grad")
     @not_traced
-    def differentiated(*given: Any, **named: Any) -> Any:
+    def differentiated(*args: Any, **kwargs: Any) -> Any:
         if is_dynamo_compiling() or ITERATIONS.is_passing:
-            return grad(*given, **named)
-        return ITERATIONS.grad(_site_of(grad), grad, given, named)
+            return grad(*args, **kwargs)
+        return ITERATIONS.grad(_site_of(grad), grad, args, kwargs)
 
     # TorchScript knows torch's own functions by their identity, and cannot compile the patches.
     _builtins._register_builtin(went_backward, "aten::backward")
@@ -173,11 +173,11 @@ def _patch_scaler() -> None:
 
     @Patch.DRY_SCALER.over(kind, "step")
     @not_traced
-    def stepped(scaler: Any, optimizer: Any, *given: Any, **named: Any) -> Any:
+    def stepped(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         if is_dry_step_of(optimizer):
-            return optimizer.step(*given, **named)
+            return optimizer.step(*args, **kwargs)
         steps = steps_so_far()
-        result = step(scaler, optimizer, *given, **named)
+        result = step(scaler, optimizer, *args, **kwargs)
         after_step(optimizer, steps)
         return result
 
@@ -202,10 +202,10 @@ def _patch_clipping_function(name: str) -> None:
 
     @Patch.DRY_CLIPPING.over(nn.utils, name)
     @not_traced
-    def clipped(*given: Any, **named: Any) -> Any:
+    def clipped(*args: Any, **kwargs: Any) -> Any:
         if is_dynamo_compiling() or not ITERATIONS.is_on:
-            return clip(*given, **named)
-        return ITERATIONS.clip(_site_of(clip), functools.partial(clip, *given, **named))
+            return clip(*args, **kwargs)
+        return ITERATIONS.clip(_site_of(clip), functools.partial(clip, *args, **kwargs))
 
 
 class _LossFunctions:
@@ -236,10 +236,10 @@ class _LossFunctions:
 def _loss_patch(loss: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(loss)
     @not_traced
-    def called(*given: Any, **named: Any) -> Any:
+    def called(*args: Any, **kwargs: Any) -> Any:
         if is_dynamo_compiling() or ITERATIONS.is_passing:
-            return loss(*given, **named)
-        return ITERATIONS.call(_site_of(loss), Call(loss, given, named, None, loss.__name__))
+            return loss(*args, **kwargs)
+        return ITERATIONS.call(_site_of(loss), Call(loss, args, kwargs, None, loss.__name__))
 
     vars(called)["__prepare_scriptable__"] = lambda: loss  # for a script that exports its model in an iteration
     return called

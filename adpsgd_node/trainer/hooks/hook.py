@@ -1,6 +1,6 @@
 """Run a node's work in hooks around `optimizer.step()`, so that any loop or framework that calls it can be used.
 
-The hooks also decide what counts as one step of the node. The steps of several optimizers form one *round*
+The hooks also decide what counts as one step of the node. The steps of several optimizers form one *training step*
 (`StepCounter`), a step inside another step is part of that one (`RunningSteps`), and a step that a `GradScaler` has
 skipped does not count (`SkippedSteps`).
 """
@@ -23,7 +23,7 @@ from adpsgd_node.trainer.hooks.skipped_steps import SkippedSteps
 from adpsgd_node.trainer.no_op_step import NoOpStep
 
 MAX_STEPS_WITHOUT_OTHERS = 100
-"""Steps that one optimizer may make in a round before the optimizers that have made none count as idle."""
+"""Steps that one optimizer may make before the optimizers that have made none count as idle."""
 
 CALLING: list[Any] = []
 """The possible schedulers whose `step()` is running, the outermost first; see `Candidate` in `rate/foreign.py`."""
@@ -32,29 +32,31 @@ _MISSING = object()
 
 
 class StepCounter:
-    """Groups the steps of several optimizers into rounds. A round ends once each optimizer has stepped, in any order.
+    """Groups the steps of several optimizers into a training step, which ends once each has stepped, in any order.
 
-    An optimizer that the script has stopped using would keep a round open for good. So after `MAX_STEPS_WITHOUT_OTHERS`
-    steps of another optimizer it counts as idle, and rounds end without it until it steps again.
+    An optimizer that the script has stopped using would keep a training step open for good. So after
+    `MAX_STEPS_WITHOUT_OTHERS` steps of another optimizer it counts as idle, and training steps end without it until it
+    steps again.
     """
 
     def __init__(self, size: int, counted_index: int | None = None, idle: Iterable[int] = ()) -> None:
         """Count the steps of `size` optimizers.
 
-        counted_index: index of the only optimizer whose steps end a round; None if a round waits for all optimizers.
-        idle: indices of the optimizers for which no round waits until they have stepped.
+        counted_index: index of the only optimizer whose steps end a training step; None if a training step waits for
+        all optimizers.
+        idle: indices of the optimizers for which no training step waits until they have stepped.
         """
         self.under_way = False
-        """Whether an optimizer has stepped since the last round ended."""
+        """Whether an optimizer has stepped since the last training step ended."""
         self._size = size
         self._counted_index = counted_index
         self._steps: dict[int, int] = {}
-        """Steps in this round, by the optimizer's index."""
+        """Steps in this training step, by the optimizer's index."""
         self._idle = set(idle)
-        """Indices of the optimizers that a round does not wait for, until they step again."""
+        """Indices of the optimizers that a training step does not wait for, until they step again."""
 
     def completes(self, ordinal: int) -> bool:
-        """Return whether the next step of optimizer `ordinal` ends the round."""
+        """Return whether the next step of optimizer `ordinal` ends the training step."""
         if self._counted_index is not None:
             return ordinal == self._counted_index
         waited = self._steps.get(ordinal, 0) >= MAX_STEPS_WITHOUT_OTHERS
@@ -63,7 +65,7 @@ class StepCounter:
     def nest(self, inner: int, outer: int) -> bool:
         """Note that optimizer `inner` steps inside the step of `outer`, which then counts for both.
 
-        Returns whether the step of `outer` ends the round, and was not known to.
+        Returns whether the step of `outer` ends the training step, and was not known to.
         """
         was_known = self.completes(outer)
         self._idle.add(inner)
@@ -72,7 +74,7 @@ class StepCounter:
         return self.completes(outer) and not was_known
 
     def step(self, ordinal: int) -> bool:
-        """Record a step of optimizer `ordinal`; return whether it ends the round."""
+        """Record a step of optimizer `ordinal`; return whether it ends the training step."""
         complete = self.completes(ordinal)
         self._steps[ordinal] = self._steps.get(ordinal, 0) + 1
         self._idle.discard(ordinal)
@@ -145,24 +147,24 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def around_closure(
-    given: tuple[Any, ...], named: dict[str, Any], before: Callable[[], None], after: Callable[[], None]
+    args: tuple[Any, ...], kwargs: dict[str, Any], before: Callable[[], None], after: Callable[[], None]
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     """Return the arguments of `step`, with a closure that also calls `before` and `after`; None if there is none.
 
     The closure is argument 1, after the optimizer, or a keyword. If it raises, `after` is not called.
     """
-    is_named = "closure" in named
-    closure = named["closure"] if is_named else given[1] if len(given) > 1 else None
+    is_named = "closure" in kwargs
+    closure = kwargs["closure"] if is_named else args[1] if len(args) > 1 else None
     if not callable(closure) or isinstance(closure, torch.nn.Module):
         return None
 
-    def wrapped(*args: Any, **kwargs: Any) -> Any:
+    def wrapped(*own_args: Any, **own_kwargs: Any) -> Any:
         before()
-        loss = closure(*args, **kwargs)
+        loss = closure(*own_args, **own_kwargs)
         after()
         return loss
 
-    return (given, named | {"closure": wrapped}) if is_named else ((given[0], wrapped, *given[2:]), named)
+    return (args, kwargs | {"closure": wrapped}) if is_named else ((args[0], wrapped, *args[2:]), kwargs)
 
 
 class Scaler(Protocol):
@@ -173,7 +175,7 @@ class Scaler(Protocol):
     def note_compiled(self) -> None:
         """Note that torch.compile runs the optimizer's step."""
 
-    def begin_step(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Scale the rates. Return other arguments for `step`, or None to keep these."""
 
     def end_step(self) -> None:
@@ -189,14 +191,14 @@ class Sampler(Protocol):
 
 
 class StepHooks:
-    """Calls back a node at three moments of each round of optimizer steps.
+    """Calls back a node at three moments of each training step.
 
-    `begin` is called before the first step of a round, `before` before the last step, and `after` after the last step.
-    `before` may change parameters, because by then no backward pass needs their earlier values. Earlier in the round,
-    one may: a GAN's generator has its backward pass after the critic's step.
+    `begin` is called before the first optimizer's step, `before` before the last one's, and `after` after that.
+    `before` may change parameters, because by then no backward pass needs their earlier values. Earlier in the training
+    step, one may: a GAN's generator has its backward pass after the critic's step.
 
-    If `begin` returns True, the round is a no-op: its optimizers run only their closures and hooks (`NoOpStep`), and
-    `before` is not called.
+    If `begin` returns True, the training step is a no-op: its optimizers run only their closures and hooks
+    (`NoOpStep`), and `before` is not called.
 
     Each optimizer gets one hook before its step and one after it, as hiding a hook from torch.compile costs more than
     most of the work in it. The hooks do nothing in a forked process.
@@ -221,15 +223,16 @@ class StepHooks:
     ) -> None:
         """Register the hooks, which stay until `remove`.
 
-        before_other: called in place of `before` for a no-op step, and for a step that does not end its round.
-        after_other: called in place of `after` for a step that does not end its round, or that a `GradScaler` skips.
+        before_other: called in place of `before` for a no-op step, and for a step that does not end its training step.
+        after_other: called in place of `after` for a step that does not end its training step, or that a `GradScaler`
+        skips.
         failed: called if a hook raises.
         counted_index: see `StepCounter`.
         check_optimizer: called before each step of any optimizer in this process, whether or not it is among
             `optimizers`. It is not called for an optimizer that steps inside the step of one of `optimizers`.
         count_skipped: whether to count also the steps of fused optimizers that a `GradScaler` has skipped. Several
-            ranks need this: each rank would notice a skipped step at another moment, and so end its rounds at other
-            steps.
+            ranks need this: each rank would notice a skipped step at another moment, and so end its training steps at
+            other steps.
         scalers: each runs innermost around its optimizer's step, so that the callbacks see the unscaled rates.
         watch_closure: gets the arguments of a step that has any and is no no-op. Returns other arguments, or None.
         sampler: gets an optimizer before its step, which may change the gradients. If the step has a closure, which
@@ -238,10 +241,10 @@ class StepHooks:
         counted = None if counted_index is None else optimizers[counted_index]
         optimizers = list(dict.fromkeys(optimizers))  # a script may name an optimizer, and Accelerate's wrapper of it
         counted_index = None if counted is None else optimizers.index(counted)
-        self._round = (
+        self._counter = (
             StepCounter(len(optimizers), counted_index, _replaced(optimizers)) if len(optimizers) > 1 else None
         )
-        """None for a single optimizer, whose every step is a round."""
+        """None for a single optimizer, whose every step is a training step."""
         self._pid, self._failed = os.getpid(), failed
         self._begin = begin
         self._before, self._before_other = before, before_other
@@ -287,7 +290,7 @@ class StepHooks:
     def _pre_hook(self, ordinal: int, scaler: Scaler | None, no_op: NoOpStep) -> Callable[..., Any]:
         """Return the hook that runs before each step of optimizer `ordinal`."""
 
-        def on_pre_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        def on_pre_step(optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             if os.getpid() != self._pid:
                 return None
             around = self._running.enter(ordinal)
@@ -302,15 +305,15 @@ class StepHooks:
                     candidate.drop()
                 if no_op.replaced:
                     no_op.restore()
-                if self._round is not None and around:
-                    is_last = self._round.nest(ordinal, around[0])
+                if self._counter is not None and around:
+                    is_last = self._counter.nest(ordinal, around[0])
                 else:
-                    # A round may begin at the end of a dry iteration, and go on in a real one.
+                    # A training step may begin at the end of a dry iteration, and go on in a real one.
                     turns_real = self._is_dry and not ITERATIONS.step_is_dry
-                    if self._round is None or not self._round.under_way or turns_real:
+                    if self._counter is None or not self._counter.under_way or turns_real:
                         self._no_op = self._begin()
                         self._is_dry = self._no_op and ITERATIONS.is_on and ITERATIONS.step_is_dry
-                    is_last = self._round is None or self._round.completes(ordinal)
+                    is_last = self._counter is None or self._counter.completes(ordinal)
                 if is_last and not self._no_op:
                     self._before()
                 else:
@@ -326,16 +329,16 @@ class StepHooks:
             if self._no_op and not ITERATIONS.is_on:  # a script that makes all its iterations sees all their rates
                 self._zero_rates(optimizer)
                 # A closure may read or set the rate.
-                changed = around_closure(given, named, self._rates.restore, lambda: self._zero_rates(optimizer))
-            elif not self._no_op and (named or given[1:]):
-                changed = self._watch_closure(given, named)
+                changed = around_closure(args, kwargs, self._rates.restore, lambda: self._zero_rates(optimizer))
+            elif not self._no_op and (kwargs or args[1:]):
+                changed = self._watch_closure(args, kwargs)
             if self._sampler is not None and self._sampler.is_due and not self._no_op:
-                self._samples_after = any(map(callable, (*given[1:], *named.values())))
+                self._samples_after = any(map(callable, (*args[1:], *kwargs.values())))
                 if not self._samples_after:
                     self._sampler.take(optimizer)
             if self._is_dry:
                 return None
-            return (scaler and scaler.begin_step(*(changed or (given, named)))) or changed
+            return (scaler and scaler.begin_step(*(changed or (args, kwargs)))) or changed
 
         return on_pre_step
 
@@ -364,9 +367,9 @@ class StepHooks:
             if self._rates.are_set:
                 self._rates.restore()
             try:
-                keeps_round = self._round is not None and ITERATIONS.is_on  # see `Iterations.count_skipped`
-                counts = self._is_dry or keeps_round or self._count_skipped or skipped.counts(optimizer)
-                if counts and (self._round is None or self._round.step(ordinal)):
+                keeps_place = self._counter is not None and ITERATIONS.is_on  # see `Iterations.count_skipped`
+                counts = self._is_dry or keeps_place or self._count_skipped or skipped.counts(optimizer)
+                if counts and (self._counter is None or self._counter.step(ordinal)):
                     if ITERATIONS.is_on:
                         ITERATIONS.step_ended()
                     self._after()
@@ -382,11 +385,11 @@ class StepHooks:
 def except_for(optimizers: list[torch.optim.Optimizer], hook: Callable[..., None]) -> Callable[..., None]:
     """Return a hook for the steps of all optimizers that calls `hook`, unless the optimizer is in this list."""
 
-    def on_step(optimizer: torch.optim.Optimizer, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def on_step(optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         for one in optimizers:
             if one is optimizer:
                 return
-        hook(optimizer, given, named)
+        hook(optimizer, args, kwargs)
 
     return on_step
 

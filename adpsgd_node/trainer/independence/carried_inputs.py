@@ -51,7 +51,7 @@ class ComparedInputs(ABC):
             return
         self._repeats_draws = ITERATIONS.has_rewound
         self._counts[site] += 1
-        for place, tensor in enumerate(tensors_in((call.given, call.named))):
+        for place, tensor in enumerate(tensors_in((call.args, call.kwargs))):
             is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
             # An input with gradients is computed from the weights, which change.
             if is_plain and tensor.numel() > 1 and not tensor.requires_grad:

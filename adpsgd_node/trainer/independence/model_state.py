@@ -110,7 +110,7 @@ class ModelState:
         own = [(generator, generator.read()) for generator in state.generators]
         random = random_states()
         call = call.with_values()
-        given, named = mapped((call.given, call.named), Tensor.clone)
+        given, named = mapped((call.args, call.kwargs), Tensor.clone)
         try:
             with keeping_buffers(call.module):
                 for value in changed:

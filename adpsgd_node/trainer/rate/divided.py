@@ -99,12 +99,12 @@ class DividedRate:
         self.applies = self.applies or self._divided_steps > 0 or any(map(moments_size.is_known, self._optimizers))
         self._time.begin_step()
 
-    def watch_closure(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def watch_closure(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the arguments of an optimizer's step with a closure that is watched; None to keep these arguments.
 
         Lightning computes the last micro-batch in the closure, and clips there.
         """
-        return around_closure(given, named, *self._around_closure) if self._steps.accumulation > 1 else None
+        return around_closure(args, kwargs, *self._around_closure) if self._steps.accumulation > 1 else None
 
     def after_step(self) -> None:
         """Tell the daemon how long the optimizers take, relative to the micro-batches of a whole step."""

@@ -168,10 +168,10 @@ class Candidate:
         self.calls = self._calls_from[0]
 
         @functools.wraps(self.own_step)
-        def step(this: Any, *given: Any, **named: Any) -> Any:
-            if this is thing and not self.is_dropped and all(one is None for one in (*given, *named.values())):
+        def step(this: Any, *args: Any, **kwargs: Any) -> Any:
+            if this is thing and not self.is_dropped and all(one is None for one in (*args, *kwargs.values())):
                 return self._on_call()
-            return self.own_step(this, *given, **named)
+            return self.own_step(this, *args, **kwargs)
 
         override(thing, Patch.SCHEDULER, step=not_compiled(step))
         self._kind = type(thing)
@@ -283,8 +283,8 @@ class _NotingGroup(dict[str, Any]):
     def __setitem__(self, name: str, value: Any) -> None:
         self.update({name: value})
 
-    def update(self, *given: Any, **named: Any) -> None:
-        super().update(*given, **named)
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        super().update(*args, **kwargs)
         self.group.update(self)
         self.is_written = True
 

@@ -169,9 +169,9 @@ class InputRows(StepInputs):
         if self._step == len(self._rows) and len(set(self._rows)) == 1:
             self._report(self._rows[0])
 
-    def _read(self, module: nn.Module, given: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def _read(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if module in self._models and torch.is_grad_enabled():
-            self._rows[self._step] += samples_in((*given, *named.values())) or 0
+            self._rows[self._step] += samples_in((*args, *kwargs.values())) or 0
 
 
 def stream_batch(loader: Any, ranks: int) -> int:

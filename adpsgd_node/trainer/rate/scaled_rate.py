@@ -196,7 +196,7 @@ class _Scaler:
         if not self._is_compiled:
             self._is_compiled, self._checked_groups = True, 0
 
-    def begin_step(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def begin_step(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Scale the rates for this step; return the step's arguments, with a closure that sees the unscaled rates."""
         if self.options.are_set:
             self.options.restore_after_failure()
@@ -217,7 +217,7 @@ class _Scaler:
             if outer._scaled:
                 self._groups = [group for group in self._groups if id(group.get("lr")) not in outer._scaled]
         self._scale()
-        return around_closure(given, named, *self._around_closure) if named or given[1:] else None
+        return around_closure(args, kwargs, *self._around_closure) if kwargs or args[1:] else None
 
     def end_step(self) -> None:
         """Restore the script's rates."""

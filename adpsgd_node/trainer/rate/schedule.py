@@ -182,13 +182,13 @@ class Follower:
         """Followers whose schedulers multiply the same rates, this one included."""
         self._together[:] = [*(other for other in self._together if other.scheduler is not scheduler), self]
         override(
-            scheduler, Patch.SCHEDULER, step=lambda _, *given, **named: self.step(*given, **named), adpsgd_follower=self
+            scheduler, Patch.SCHEDULER, step=lambda _, *args, **kwargs: self.step(*args, **kwargs), adpsgd_follower=self
         )
 
-    def step(self, *given: Any, **named: Any) -> None:
+    def step(self, *args: Any, **kwargs: Any) -> None:
         """Handle the script's call of `step()`. A call with arguments chooses its own position, and is passed on."""
-        if _moving.get() or ((given or named) and any(value is not None for value in (*given, *named.values()))):
-            self._step(*given, **named)
+        if _moving.get() or ((args or kwargs) and any(value is not None for value in (*args, *kwargs.values()))):
+            self._step(*args, **kwargs)
             return
         if _TOGETHER in self._optimizer_fields:  # a scheduler that is made from here on replaces this one
             del self._optimizer_fields[_TOGETHER]

@@ -194,7 +194,7 @@ def test_a_no_op_step_that_follows_a_skipped_epoch_changes_no_statistics(script,
         for batch in loader:
             script.model(batch.float()[:, None]).sum().backward()
             script.optimizer.step()
-            loop_of(script.node).skip_step(catching_up=True)  # as while the script's counter has yet to be found
+            loop_of(script.node).no_ops.skip_next(catching_up=True)  # as while the script's counter has yet to be found
     assert script.model[1].num_batches_tracked == 0
 
 

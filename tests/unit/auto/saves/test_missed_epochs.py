@@ -33,7 +33,7 @@ class Starts:
             place = DataParallelRank(0, nodes)
             node = script.join(before=before * SIZE, place=place, script_folder=str(self.folder))
             script.others, loader, loop = nodes - 1, node.loader(DataLoader(range(SIZE), 2)), loop_of(node)
-            missed = loop.pass_watcher = MissedEpochs(loop, lambda *span: self.announced.append(span))
+            missed = loop.data.pass_watcher = MissedEpochs(loop, lambda *span: self.announced.append(span))
             for epoch in range(epochs):
                 script.let_others_train((pauses or {}).get(epoch, 0) * SIZE)
                 script.train(loader)

@@ -237,7 +237,7 @@ def test_a_script_that_handles_sigterm_keeps_its_handler() -> None:
     ("moment", "steps"),
     [("begin", [3, 3]), ("first", [4, 3]), ("between", [4, 3]), ("last", [4, 4]), ("no-op", [3, 3])],
 )
-def test_sigterm_at_any_moment_of_a_round_keeps_the_optimizers(
+def test_sigterm_at_any_moment_of_a_step_keeps_the_optimizers(
     daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str, steps: list[int], staged: bool
 ) -> None:
     model = nn.Linear(4, 3)
@@ -254,7 +254,7 @@ def test_sigterm_at_any_moment_of_a_round_keeps_the_optimizers(
             monkeypatch.setattr(Loop, "begin_step", lambda loop: at("begin") or begin(loop))
             for _ in range(5):
                 if moment == "no-op" and node.step == 3:
-                    node._loop.skip_step(catching_up=False)
+                    node._loop.no_ops.skip_next(catching_up=False)
                 model(torch.randn(4, 4)).square().mean().backward()
                 first.step(lambda: at("first"))
                 at("between")

@@ -180,7 +180,7 @@ def test_a_restored_scheduler_reaches_the_runs_step_before_the_script_trains(scr
     scheduler = lr_scheduler.LambdaLR(script.optimizer, lambda step: 1 - step / 100)
     scheduler.last_epoch = 24
     loader = script.join(before=30 * 20, target=EPOCHS * SIZE).loader(DataLoader(range(SIZE), 20))
-    script.node._loop.skip_step(catching_up=True)  # as under --auto, where the first step is a no-op
+    script.node._loop.no_ops.skip_next(catching_up=True)  # as under --auto, where the first step is a no-op
     for batch in loader:
         script.train([batch])
         scheduler.step()

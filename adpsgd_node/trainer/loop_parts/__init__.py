@@ -1,0 +1,1 @@
+"""The parts of a `Loop`, one for each of its jobs."""
