@@ -29,7 +29,7 @@ class BaseDriver(LoopDriver):
 
     def __init__(self, loop: Loop) -> None:
         super().__init__()
-        self.loop, self.is_between_epochs = loop, loop.data.is_between_epochs
+        self.loop = loop
         self.target_is_open = loop.host.target_steps > 0
 
     def _evidence(self) -> EpochEvidence:

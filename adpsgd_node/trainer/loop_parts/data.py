@@ -251,13 +251,6 @@ class LoopData:
         finally:
             self.passes.leave(drawing.this)
 
-    def is_between_epochs(self) -> bool:
-        """Return whether the training pass has run to its end, and no later pass has yielded a batch."""
-        this = self.passes.current
-        return (
-            this is not None and this.exhausted and all(one.this.closed or not one.this.taken for one in self._drawings)
-        )
-
     def release_samples(self) -> None:
         """Let other nodes have this node's samples until its next real batch, as the script has far to catch up."""
         if (assigned := self.host.source.assigned) is not None and (shape := self.passes.shape) is not None:
