@@ -281,7 +281,7 @@ gpu-wheels: $(STAMP)
 	$(BIN)/python -m pip download --quiet --disable-pip-version-check -c constraints.txt --only-binary=:all: --no-deps \
 	  --python-version $(GPU_PYTHON_VERSION) \
 	  -d build/wheels aiohttp aiohappyeyeballs aiosignal attrs frozenlist multidict propcache yarl idna dnspython grpcio \
-	  typing-extensions ml-dtypes numpy prometheus-client protobuf rich markdown-it-py mdurl pygments safetensors typer \
+	  typing-extensions ml-dtypes numpy prometheus-client protobuf rich markdown-it-py mdurl pygments safetensors typer xxhash \
 	  click shellingham annotated-doc annotated-types pydantic pydantic-core typing-inspection cryptography cffi pycparser \
 	  nvidia-ml-py psutil setuptools bitsandbytes torchao
 

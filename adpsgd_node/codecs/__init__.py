@@ -8,6 +8,7 @@ encoding also provides `compare` and `move`, whose arithmetic is in `kernels`.
 - `floats` has the codecs fp32 and bf16, and finds them by name.
 - `modulo` sends only the lowest 4 or 8 bits of each quantized value. That gives the difference of two models that are
   close, but not the values themselves.
+- `checksum` sends no values of a chunk that is equal on both sides.
 """
 
 from adpsgd_node.codecs.codec import ChunkCode, Codec

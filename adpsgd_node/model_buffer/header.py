@@ -316,6 +316,8 @@ class Header(OrderedFields, ctypes.Union):
     gradient_sampled = _Field(_TRAINER + 640, WHOLE, int)
     """The last `sample_gradient` request that the trainer has answered, with `gradient_length` values in `gradient`."""
     gradient_length = _Field(_TRAINER + 648, WHOLE, int)
+    size_limit = _Field(_TRAINER + 688, WHOLE, int)
+    """The `GainSignal.size_limit` of that sample."""
     is_adaptive = _Field(_TRAINER + 656, WHOLE, int)
     """1 if an optimizer of the script divides by the size of its gradients."""
     lacks_momentum = _Field(_TRAINER + 664, WHOLE, int)
@@ -362,6 +364,8 @@ class Header(OrderedFields, ctypes.Union):
     """The part of a whole step's squared gradient that is noise."""
     sample_gradient = _Field(_DAEMON + 408, WHOLE, int)
     """Request for the trainer to sample the gradient of its next step; 0 means no request."""
+    heard_size_limit = _Field(_DAEMON + 440, WHOLE, int)
+    """The latest `GainSignal.size_limit` of a peer. Nodes can compare their samples only if all take the lowest one."""
     ended_by_votes = _Field(_DAEMON + 424, WHOLE, int)
     """1 if the run has reached a target that the votes of the scripts have lowered."""
     cause = _Field(_DAEMON + 432, WHOLE, int)

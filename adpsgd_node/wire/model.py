@@ -216,6 +216,8 @@ class FetchRequest:
     """Send the file with the second moments of the script's optimizers, instead of anything else."""
     kept: int = 0
     """Send the file with the model of this round that the script has kept, instead of chunks; 0: no such file."""
+    digests: bytes = b""
+    """The `digest_of` the caller's own values of each chunk in the range. An equal chunk is sent without data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,6 +31,7 @@ NEEDED = {
     "safetensors": "safetensors",
     "torch": "torch",
     "typer": "typer",
+    "xxhash": "xxhash",
 }
 """What the product imports, and what it is called to pip."""
 LIBRARIES = ("bitsandbytes", "torchao")

@@ -230,18 +230,33 @@ class ChunkDistances:
         self.norm = array("f", bytes(4 * chunks))
         self.rounding = array("f", bytes(4 * chunks))
         """By how much two values of each chunk could still differ after its last exchange; infinite: it was missed."""
+        self.idle: set[int] = set()
+        """The chunks that were equal to a peer's at their last comparison, so that a checksum may do."""
+        self.have_differed = False
+        """Whether any chunk has differed. Before that, equal chunks only show that the training has not begun."""
+        self._not_idle: set[int] = set()
+        """The chunks whose checksums have differed. Rounding may hide a difference, which would be missed again."""
 
     def compared(self, index: int, largest: float, norm: float, grid: Grid | None = None) -> None:
         """Record the largest difference between two values of a chunk, this node's norm of the chunk, and its grid.
 
         If the difference was larger before, half of that counts, so that a single small one does not mislead.
         """
+        if largest:
+            self.idle.discard(index)
+            self.have_differed = True
+        elif index not in self._not_idle:
+            self.idle.add(index)
         if math.isfinite(largest) and math.isfinite(norm):
             rounding = math.ldexp(norm, -NORM_BITS) if grid is None else grid.step
             largest = largest if grid is None else grid.unrounded(largest)
             before = self.largest[index]
             self.largest[index] = max(largest, MEMORY * before) if math.isfinite(before) else largest
             self.norm[index], self.rounding[index] = norm, rounding
+
+    def checksum_differed(self, index: int) -> None:
+        self.idle.discard(index)
+        self._not_idle.add(index)
 
     def missed(self, index: int, grid: Grid) -> None:
         """Record that a chunk was farther apart than its codes allow.

@@ -148,7 +148,7 @@ class Controller:
         self._speed.exchanged(step)
         self._own_speed.exchanged(step)
         estimates.interval.lasted(steps_during / self.divisor)
-        if step <= self._compared_step:
+        if step <= self._compared_step or sent.size_limit != received.size_limit:
             return
         # Until this node has had two exchanges, the steps during the first one stand for the interval.
         estimates.interval.measure(interval_steps if sent.change else max(1, steps_during))

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 MAX_COORDINATES = 4096
 """Parameters on which the nodes compare their steps. The cosine of so many has a sampling error of about 0.02."""
+LEAST_VALUES = 64
+"""Tensors are left out of the samples only if the others have so many values."""
 LEAST_BATCH = 1e-6
 """The smallest part of the reference batch that a node reports for its steps."""
 
@@ -32,3 +34,5 @@ class GainSignal:
     """The node's latest gradient as its optimizer scales it, as one int8 for each sampled parameter; empty: none."""
     gradient_similarity: float | None = None
     """The node's estimate of c; None: it has none yet."""
+    size_limit: int = 0
+    """Both samples are only of tensors with at most so many values, as the larger ones are idle; 0: of all tensors."""

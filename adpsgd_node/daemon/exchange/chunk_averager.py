@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from adpsgd_node.codecs import ChunkCode
+from adpsgd_node.codecs.checksum import Checksum
 from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.chunk_check import NormJump, Norms
 from adpsgd_node.core.exchange.encoding import ChunkDistances
@@ -196,6 +197,8 @@ class ChunkAverager:
 
     def _move(self, code: ChunkCode, index: int, theirs: Buffer, mine: Buffer, factor: float) -> None:
         """Add `(theirs - mine) * factor` to the chunk."""
+        if isinstance(code, Checksum):  # a delta of zeros would cost the trainer time, and the model buffer memory
+            return
         span = self.spans[index]
         add = _within(span, lambda vector: code.move(vector, theirs, mine, factor))
         self.outer_momentum.exchanged(span.chunk, add)

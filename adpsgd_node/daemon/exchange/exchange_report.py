@@ -30,6 +30,10 @@ class Distance:
         self.norm_squared += averaged.norm_squared
         self.after_squared += averaged.distance_after_squared
 
+    def add_unknown(self) -> None:
+        """Add a chunk that differs by an unknown amount, and was not averaged."""
+        self.after_squared = math.inf
+
     @property
     def relative(self) -> float:
         """|theirs - mine| / |mine| before averaging; 0 when both are zero, infinite when only mine is."""

@@ -14,9 +14,10 @@ from collections.abc import Iterable
 from functools import partial
 
 from adpsgd_node.codecs import ChunkCode
+from adpsgd_node.codecs.checksum import Checksum
 from adpsgd_node.codecs.modulo import Modulo
 from adpsgd_node.core.exchange.chunk_check import TOO_FAR, ChunkCheck
-from adpsgd_node.core.exchange.encoding import Grid, GridChooser
+from adpsgd_node.core.exchange.encoding import SMALL_ELEMENTS, Grid, GridChooser
 from adpsgd_node.core.exchange.engine import ExchangeEngine
 from adpsgd_node.core.exchange.frame import (
     Abort,
@@ -71,6 +72,10 @@ class Initiation(Conversation):
         self._grids = GridChooser(averager.distances, open_.bits, repeats=repeats)
         self.chunks: Counter[str] = Counter()
         """Answered chunks by the name of their code, or as `MISSED`."""
+        is_large = averager.model_buffer.layout.elements > SMALL_ELEMENTS
+        self._may_skip_idle = is_large and averager.distances.have_differed and not averager.frozen
+        self._by_checksum: set[int] = set()
+        """The chunks of which only the checksum was sent."""
         self._ahead = ahead
         self._without_own = False
         """Whether both sides leave out the buffers that each node keeps to itself."""
@@ -142,7 +147,10 @@ class Initiation(Conversation):
         return False
 
     def _missed(self, chunk: int) -> None:
-        """Record that a chunk was not averaged, as the models are too far apart for its codes."""
+        """Record that a chunk was not averaged, as the models are too far apart for its code."""
+        if chunk in self._by_checksum:
+            self._averager.distances.checksum_differed(chunk)
+            self.distance.add_unknown()
         self._grids.missed(chunk)
         self.chunks[MISSED] += 1
 
@@ -155,14 +163,20 @@ class Initiation(Conversation):
     def _encode(self, item: SendChunk) -> memoryview:
         """Encode a chunk's present values; quantized if `Open` says so, and the models are known to be close."""
         index, chunk = item.index, self.exchange.first + item.index
-        self._averager.outer_step(chunk)
-        grid = self._grids.grid(chunk) if self._open.bits else None
-        if grid is not None:
-            codes = Modulo(grid, self._open.exchange_id, chunk)
-            buffer = self._averager.snapshot(chunk, codes, without_own=self._without_own)
-            if math.isfinite(codes.squares):  # else send it unquantized, so that the responder sees the bad values
-                self.exchange.remember_sent(index, (codes, buffer.payload))
-                return buffer.message(index, item.applied_through, fixed_point=FixedPoint(grid.exponent, codes.check))
+        code: Checksum | Modulo | None = None
+        if self._may_skip_idle and chunk in self._averager.distances.idle:
+            code = Checksum()
+            self._by_checksum.add(chunk)
+        else:
+            self._averager.outer_step(chunk)
+            if self._open.bits and (grid := self._grids.grid(chunk)) is not None:
+                code = Modulo(grid, self._open.exchange_id, chunk)
+        if code is not None:
+            buffer = self._averager.snapshot(chunk, code, without_own=self._without_own)
+            if math.isfinite(code.squares):  # else send it unquantized, so that the responder sees the bad values
+                self.exchange.remember_sent(index, (code, buffer.payload))
+                exponent = code.grid.exponent if isinstance(code, Modulo) else 0
+                return buffer.message(index, item.applied_through, fixed_point=FixedPoint(exponent, code.check))
         buffer = self._averager.snapshot(chunk, self._codec, without_own=self._without_own)
         self.exchange.remember_sent(index, (self._codec, buffer.payload))
         return buffer.message(index, item.applied_through)
@@ -223,14 +237,15 @@ class Response(Conversation):
     def _merge(self, chunk: int, frame: Chunk) -> Merged[Undo, Message] | AbortReason:
         """Average a received chunk; return the answer and how to undo it, or the reason to refuse the chunk."""
         theirs, code = frame.data, self._code_of(frame, chunk)
-        self._averager.outer_step(chunk)
+        if not isinstance(code, Checksum):
+            self._averager.outer_step(chunk)
         buffer = self._averager.snapshot(chunk, code, without_own=self._without_own)
         mine = buffer.payload
-        if isinstance(code, Modulo) and frame.fixed_point is not None:
+        if isinstance(code, Checksum | Modulo) and frame.fixed_point is not None:
             if not math.isfinite(code.squares):
                 return self._refuse(chunk, NonFinite(Side.OWN))
             if code.check != frame.fixed_point.check:  # the models are too far apart for these codes: average nothing
-                self._averager.distances.missed(chunk, code.grid)
+                self._note_missed(chunk, code)
                 return Merged(Undo(chunk, code, theirs, mine, 0.0), buffer.message(frame.index, 0, TOO_FAR))
         averaged = self._averager.apply(
             code, chunk, theirs, mine, lambda norms: self._chunk_check.propose(chunk, norms)
@@ -240,10 +255,19 @@ class Response(Conversation):
         self.distance.add(averaged)
         return Merged(Undo(chunk, code, theirs, mine, averaged.scale), buffer.message(frame.index, 0, averaged.scale))
 
+    def _note_missed(self, chunk: int, code: Checksum | Modulo) -> None:
+        if isinstance(code, Modulo):
+            self._averager.distances.missed(chunk, code.grid)
+        else:
+            self._averager.distances.checksum_differed(chunk)
+            self.distance.add_unknown()
+
     def _code_of(self, frame: Chunk, chunk: int) -> ChunkCode:
         """Return the code in which a chunk was sent; the answer uses the same."""
         if frame.fixed_point is None:
             return self._codec
+        if not len(frame.data):
+            return Checksum()
         if not self._open.bits:
             raise WireError(f"chunk {frame.index} is quantized, but the Open message did not announce quantization")
         grid = Grid(self._open.bits, frame.fixed_point.exponent)

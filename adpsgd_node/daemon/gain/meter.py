@@ -79,6 +79,8 @@ class GainMeter:
         if (own_change := self._own_change()) is None:
             return
         self._gain = None
+        if received is not None and received.size_limit:
+            own_change.hear(received.size_limit)
         self.controller.exchanged(
             peer,
             sent or GainSignal(),

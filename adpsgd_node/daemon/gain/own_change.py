@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -57,6 +57,8 @@ class OwnChange:
         """Changes whenever a copied model or the script's `load_state_dict` replaces the weights."""
         self._last: tuple[object, bytes] = None, b""
         """The chunks and steps for which `measure` was last called, and its result."""
+        self._size_limit = 0
+        """See `GainSignal.size_limit`. The script's gradients decide it."""
         self._samples: dict[int, _Sample] = {}
         """By chunk; empty until `measure` is first called, so that runs without the gain pay nothing."""
 
@@ -83,7 +85,7 @@ class OwnChange:
             self._copies = model_buffer.header.copies
             self._samples = {
                 chunk: _Sample(offsets, np.zeros(len(offsets)), np.zeros(len(offsets), np.float32))
-                for chunk, offsets in sampled_parameters(model_buffer.layout).items()
+                for chunk, offsets in sampled_parameters(model_buffer.layout, self._size_limit).items()
             }
         exchanged = {chunk: sample for chunk, sample in self._samples.items() if chunk in chunks}
         if (moment := (self._copies, [(chunk, model_buffer.step_of(chunk)) for chunk in exchanged])) != self._last[0]:
@@ -133,8 +135,15 @@ class OwnChange:
         if header.gradient_sampled == header.sample_gradient:
             gradient = header.gradient[: header.gradient_length].astype(np.float64)
             controller.sampled(gradient, adaptive=bool(header.is_adaptive), like_adam=not header.unlike_adam)
+            if header.size_limit != self._size_limit:
+                self._size_limit, self._samples, self._last = header.size_limit, {}, (None, b"")
             header.sample_gradient += 1  # for the next exchange
-        return controller.signal(self.measure(chunks), self.take_stride(), header.loss)
+        signal = controller.signal(self.measure(chunks), self.take_stride(), header.loss)
+        return replace(signal, size_limit=self._size_limit) if self._size_limit else signal
+
+    def hear(self, size_limit: int) -> None:
+        """Pass a peer's limit on to the script."""
+        self._model_buffer.header.heard_size_limit = size_limit
 
 
 def _changes(samples: Iterable[_Sample]) -> NDArray[np.float64]:
@@ -151,14 +160,26 @@ def relative_size(change: NDArray[np.float64], weights: NDArray[np.float64]) -> 
     return float(np.sqrt(np.dot(change, change) * len(change))) / size if size else np.inf
 
 
-def sampled_parameters(layout: Layout) -> dict[int, NDArray[np.intp]]:
-    """Return the offsets of the sampled parameters, by chunk. Buffers such as running statistics are left out."""
+def sampled_parameters(layout: Layout, size_limit: int = 0) -> dict[int, NDArray[np.intp]]:
+    """Return the offsets of the sampled parameters, by chunk. Buffers such as running statistics are left out.
+
+    size_limit: see `GainSignal`.
+    """
     chunks = [chunk for chunk, (start, _) in enumerate(layout.chunks) if start < layout.parameters_end]
+    spans = {chunk: [range(layout.chunks[chunk][1] - layout.chunks[chunk][0])] for chunk in chunks}
+    if size_limit:
+        is_small = [placement.stop - placement.start <= size_limit for placement in layout.placements]
+        for chunk, parts in zip(chunks, layout.parts(), strict=False):
+            spans[chunk] = [
+                range(part.at, part.at + part.last - part.first) for part in parts if is_small[part.ordinal]
+            ]
+    chunks = [chunk for chunk in chunks if spans[chunk]]
     chunks = chunks[:: -(-len(chunks) // MAX_SAMPLED_CHUNKS) or 1]
-    sizes = [layout.chunks[chunk][1] - layout.chunks[chunk][0] for chunk in chunks]
-    total, sampled = sum(sizes), {}
-    for chunk, size in zip(chunks, sizes, strict=True):
+    total, sampled = sum(len(span) for chunk in chunks for span in spans[chunk]), {}
+    for chunk in chunks:
+        offsets = np.concatenate([np.arange(span.start, span.stop) for span in spans[chunk]])
         # Multiples of the golden ratio spread evenly, and do not keep to one column of a matrix as a stride would.
-        spread = np.arange(size * MAX_COORDINATES // total) * 0.6180339887498949 % 1
-        sampled[chunk] = np.arange(size) if total <= MAX_COORDINATES else np.unique((spread * size).astype(np.intp))
+        spread = np.arange(len(offsets) * MAX_COORDINATES // total) * 0.6180339887498949 % 1
+        is_whole = total <= MAX_COORDINATES
+        sampled[chunk] = offsets if is_whole else offsets[np.unique((spread * len(offsets)).astype(np.intp))]
     return sampled

@@ -21,6 +21,7 @@ import numpy.typing as npt
 from adpsgd_node.checkpoint.extra_files import OWN_MOMENTS_FILE
 from adpsgd_node.checkpoint.models.best_file import PEER_BEST_FILE, read_best
 from adpsgd_node.checkpoint.models.frozen_file import FrozenTensors
+from adpsgd_node.codecs.checksum import DIGEST_BYTES, digest_of
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.algorithms.terms import TrainingTerms
 from adpsgd_node.core.assignment.data_sums import NO_SUMS, DataSums
@@ -242,7 +243,7 @@ class Donor:
         end = FetchOutcome.BROKEN
         try:
             await answer.send(encode_fetch(header))
-            await self._send_chunks(answer, transfer)
+            await self._send_chunks(answer, transfer, request)
             end = FetchOutcome.COMPLETE
         finally:
             del self._transfers[transfer]
@@ -326,19 +327,29 @@ class Donor:
         """Return a refusal for a request that this node cannot serve at present. `why` follows the node's name."""
         return Refusal(RefusalReason.FULL, f"{self._identity.name} {why}")
 
-    async def _send_chunks(self, answer: ChunkStream, transfer: _Transfer) -> None:
-        """Send the chunks of one range, and the trailer."""
+    async def _send_chunks(self, answer: ChunkStream, transfer: _Transfer, request: FetchRequest) -> None:
+        """Send the chunks of one range, and the trailer. A chunk that the caller has already goes without data."""
         while transfer.chunks:
             index = transfer.chunks[0]
-            await self.wait_for_budget(transfer.chunk_bytes(index))
-            now = self._offered_model()
-            if now.model_buffer is not transfer.model_buffer or not now.has_model or now.held:
-                raise StreamBrokenError(f"{self._identity.name} has no model to send any more")
-            chunk = await _snapshot(transfer.model_buffer, index, transfer.scratch)
+            at = DIGEST_BYTES * (index - request.first_chunk)
+            theirs = request.digests[at : at + DIGEST_BYTES]
+            self._check_offered(transfer)
+            if theirs and theirs == digest_of(transfer.model_buffer.read_view(index, transfer.scratch)):
+                chunk = FetchChunk(index, zlib.crc32(b""), b"")
+                await asyncio.sleep(0)  # many chunks must not delay answers to pings
+            else:
+                await self.wait_for_budget(transfer.chunk_bytes(index))
+                self._check_offered(transfer)
+                chunk = await _snapshot(transfer.model_buffer, index, transfer.scratch)
             await answer.send_chunk(chunk)
             self._metrics.model_sent(len(chunk.data))
             transfer.chunks = transfer.chunks[1:]
         await answer.send_trailer()
+
+    def _check_offered(self, transfer: _Transfer) -> None:
+        now = self._offered_model()
+        if now.model_buffer is not transfer.model_buffer or not now.has_model or now.held:
+            raise StreamBrokenError(f"{self._identity.name} has no model to send any more")
 
     async def wait_for_budget(self, count: int) -> None:
         """Wait until the budget allows `count` more bytes. All transfers share it, in the order in which they ask."""

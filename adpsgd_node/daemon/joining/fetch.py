@@ -25,6 +25,7 @@ import numpy as np
 
 from adpsgd_node.checkpoint.model_file import encode_header
 from adpsgd_node.checkpoint.models.frozen_file import WholeTensor, entry_of
+from adpsgd_node.codecs.checksum import digest_of
 from adpsgd_node.core.age import StalePeers
 from adpsgd_node.core.joining.fetch import (
     AnswerInvalid,
@@ -134,6 +135,8 @@ class _Fetch:
             config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
         self._fetcher = fetcher
         self._model_buffer = model_buffer
+        self._has_own_values = store is None
+        """Whether `live` is to be filled, which has the script's own first weights."""
         self._store = store or (lambda chunk, values: np.copyto(model_buffer.live_chunk(chunk), values))
         self._plan = FetchPlan(len(model_buffer.layout.chunks), [donor.id for donor in donors], config, fetcher.rng)
         self._addresses = {donor.id: call_address(donor) for donor in donors}
@@ -207,7 +210,9 @@ class _Fetch:
     async def _ask(self, ask: AskChunks) -> None:
         """Fetch one range, and report the outcome to the plan."""
         schema = self._model_buffer.layout.schema
-        request = FetchRequest(PROTOCOL_VERSION, self._fetcher.run_id, schema, ask.first, ask.stop - ask.first)
+        digests = await self._own_digests(range(ask.first, ask.stop)) if self._has_own_values else b""
+        count = ask.stop - ask.first
+        request = FetchRequest(PROTOCOL_VERSION, self._fetcher.run_id, schema, ask.first, count, digests=digests)
         post, total = self._driver.post, 4 * self._model_buffer.layout.elements
         try:
             async with fetching(self._fetcher.transport, self._addresses[ask.donor], request, total) as answer:
@@ -225,6 +230,14 @@ class _Fetch:
         finally:
             self._request_tasks.pop(ask.request, None)
 
+    async def _own_digests(self, chunks: range) -> bytes:
+        """Return the digests of this node's chunks. Scripts with the same seed have built the same weights."""
+        digests = []
+        for chunk in chunks:
+            digests.append(digest_of(self._model_buffer.live_chunk(chunk)))
+            await asyncio.sleep(0)  # many chunks must not delay answers to pings
+        return b"".join(digests)
+
     async def _receive(self, answer: ChunkStream, ask: AskChunks) -> None:
         """Receive one range of chunks, and store each chunk that no other donor has sent meanwhile.
 
@@ -232,14 +245,15 @@ class _Fetch:
         """
         for index in range(ask.first, ask.stop):
             start, stop = self._model_buffer.layout.chunks[index]
-            values = np.frombuffer(await answer.receive_chunk(index, 4 * (stop - start)), np.float32)
+            data = await answer.receive_chunk(index, 4 * (stop - start), or_none=self._has_own_values)
+            values = np.frombuffer(data, np.float32)
             if not np.isfinite(values).all():
                 raise PeerError("has NaN or infinity in its parameters")
-            if self._plan.wanted(ask.request):
+            if not self._plan.wanted(ask.request):
+                self._fetcher.metrics.chunk_refetched()
+            elif values.size:
                 self._store(index, values)
                 self._fetcher.metrics.model_fetched(values.nbytes)
-            else:
-                self._fetcher.metrics.chunk_refetched()
             self._driver.post(ChunkArrived(ask.request))
             await asyncio.sleep(0)  # many received chunks must not delay answers to pings
         await answer.receive_trailer()

@@ -129,12 +129,16 @@ class ChunkStream:
             raise WireError(f"expected FetchHeader, got {type(header).__name__}")
         return header
 
-    async def receive_chunk(self, index: int, size_bytes: int, *, or_less: bool = False) -> bytes | memoryview:
+    async def receive_chunk(
+        self, index: int, size_bytes: int, *, or_less: bool = False, or_none: bool = False
+    ) -> bytes | memoryview:
         """Return the data of the next frame, which must be chunk `index` and undamaged.
 
-        The data must have `size_bytes` bytes, or with `or_less` at most that many.
+        The data must have `size_bytes` bytes, or with `or_less` at most that many. With `or_none`, it may be empty.
         """
-        return self._data_of(await self.receive(), index, size_bytes, or_less=or_less)
+        frame = await self.receive()
+        is_empty = or_none and isinstance(frame, FetchChunk) and not len(frame.data)
+        return self._data_of(frame, index, 0 if is_empty else size_bytes, or_less=or_less)
 
     async def receive_rest(self, index: int, most_bytes: int) -> bytes:
         """Return the data of all chunks from `index` up to the trailer. Each has at most `PART_BYTES`."""

@@ -70,18 +70,20 @@ SETTLE_OUTCOME_REFUSED: SettleOutcome
 SETTLE_OUTCOME_EVICTED: SettleOutcome
 
 class GainSignal(_message.Message):
-    __slots__ = ("change", "similarity", "batch", "gradient", "gradient_similarity")
+    __slots__ = ("change", "similarity", "batch", "gradient", "gradient_similarity", "size_limit")
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     SIMILARITY_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
     GRADIENT_FIELD_NUMBER: _ClassVar[int]
     GRADIENT_SIMILARITY_FIELD_NUMBER: _ClassVar[int]
+    SIZE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     change: bytes
     similarity: float
     batch: float
     gradient: bytes
     gradient_similarity: float
-    def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ..., batch: _Optional[float] = ..., gradient: _Optional[bytes] = ..., gradient_similarity: _Optional[float] = ...) -> None: ...
+    size_limit: int
+    def __init__(self, change: _Optional[bytes] = ..., similarity: _Optional[float] = ..., batch: _Optional[float] = ..., gradient: _Optional[bytes] = ..., gradient_similarity: _Optional[float] = ..., size_limit: _Optional[int] = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("protocol", "run_id", "schema", "initiator", "boot", "exchange_id", "responder", "responder_boot", "codec", "chunk_bytes", "chunk_count", "step", "progress", "clip", "round", "bits", "first", "count", "own", "copied", "stale_copied_before", "stale_trained_below", "gain", "pieces")

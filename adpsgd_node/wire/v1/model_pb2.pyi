@@ -169,7 +169,7 @@ class Setup(_message.Message):
     def __init__(self, own: _Optional[str] = ..., first: _Optional[str] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments", "kept")
+    __slots__ = ("protocol", "run_id", "schema", "first_chunk", "chunk_count", "tensors", "best", "first_part", "moments", "kept", "digests")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_FIELD_NUMBER: _ClassVar[int]
@@ -180,6 +180,7 @@ class FetchRequest(_message.Message):
     FIRST_PART_FIELD_NUMBER: _ClassVar[int]
     MOMENTS_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     schema: bytes
@@ -190,7 +191,8 @@ class FetchRequest(_message.Message):
     first_part: int
     moments: bool
     kept: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ..., moments: bool = ..., kept: _Optional[int] = ...) -> None: ...
+    digests: bytes
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., schema: _Optional[bytes] = ..., first_chunk: _Optional[int] = ..., chunk_count: _Optional[int] = ..., tensors: _Optional[_Iterable[str]] = ..., best: _Optional[int] = ..., first_part: _Optional[int] = ..., moments: bool = ..., kept: _Optional[int] = ..., digests: _Optional[bytes] = ...) -> None: ...
 
 class FetchHeader(_message.Message):
     __slots__ = ("refusal", "chunk_count", "chunk_bytes", "step", "retry_after_ms", "stale", "first_part", "tensors")
