@@ -41,6 +41,7 @@ from adpsgd_node.wire.rule import (
     NOT_NEGATIVE,
     Rule,
     at_most,
+    blob,
     coder,
     expect,
     form,
@@ -64,16 +65,11 @@ _WIRE = np.dtype("<f4")
 MAX_COMPARE_BYTES = 4 * MAX_VALUES + 4096
 
 
-def _change(change: bytes, path: str) -> bytes:
-    check.at_most(len(change), MAX_COORDINATES, f"length of {path}")
-    return change
-
-
 _GAIN = form(
     GainSignal,
-    change=Rule(_change),
+    change=blob(MAX_COORDINATES),
     similarity=expect(lambda value: 0 <= value <= 1, "from 0 to 1"),
-    gradient=Rule(_change),
+    gradient=blob(MAX_COORDINATES),
     gradient_similarity=expect(lambda value: 0 <= value <= 1, "from 0 to 1"),
     batch=expect(lambda value: LEAST_BATCH <= value <= 1, f"from {LEAST_BATCH:g} to 1"),
 )

@@ -42,6 +42,7 @@ from adpsgd_node.wire.rule import (
     TOTAL,
     Rule,
     at_most,
+    blob,
     coder,
     enum_member,
     form,
@@ -216,7 +217,7 @@ class FetchRequest:
     """Send the file with the second moments of the script's optimizers, instead of anything else."""
     kept: int = 0
     """Send the file with the model of this round that the script has kept, instead of chunks; 0: no such file."""
-    digests: bytes = b""
+    digests: Annotated[bytes, blob(8 * limits.MAX_CHUNK_COUNT)] = b""
     """The `digest_of` the caller's own values of each chunk in the range. An equal chunk is sent without data."""
 
 

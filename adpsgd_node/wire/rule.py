@@ -128,6 +128,16 @@ def sized(length: int) -> Rule[Any]:
     return Rule(read)
 
 
+def blob(most: int) -> Rule[bytes]:
+    """Return the rule of at most `most` bytes."""
+
+    def read(value: bytes, path: str) -> bytes:
+        check.at_most(len(value), most, f"length of {path}")
+        return value
+
+    return Rule(read)
+
+
 def many(each: Rule[T], most: int = sys.maxsize, what: str = "") -> Rule[tuple[T, ...]]:
     """Return the rule of a list; without `most`, only the size of the message limits it. what: its name in errors."""
 

@@ -46,6 +46,8 @@ class Kind(enum.StrEnum):
     PLAIN = "plain"
     PAIR = "pair"
     """Two plain scripts side by side, which shows how much the cores slow each other down."""
+    ALONE = "alone"
+    """A node without a peer."""
     NODES = "nodes"
     OTHER = "other"
     """Two nodes of another installation."""

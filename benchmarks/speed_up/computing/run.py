@@ -39,7 +39,7 @@ def run(cell: Cell, folder: Path, *, small: bool, bin_folder: Path) -> dict[str,
 
     bin_folder: has the command `adpsgd-node` that nodes are started with.
     """
-    scripts = [cell.script(folder.parent, small=small)] * (1 if cell.kind is Kind.PLAIN else 2)
+    scripts = [cell.script(folder.parent, small=small)] * (1 if cell.kind in (Kind.PLAIN, Kind.ALONE) else 2)
     homes = run_scripts(scripts, cell.kind, cell.name, folder, bin_folder)
     return combined(homes) | (from_terminals([_shown(home) for home in homes]) if cell.kind in WITH_NODES else {})
 
@@ -55,7 +55,7 @@ def run_scripts(scripts: list[list[str]], kind: Kind, name: str, folder: Path, b
             if kind is Kind.DDP:
                 variables = {"MASTER_ADDR": HOST, "MASTER_PORT": str(ports[0]), "WORLD_SIZE": "2", "RANK": str(number)}
                 variables |= {"GLOO_SOCKET_IFNAME": "lo", "LOCAL_RANK": "0"}
-            elif kind in WITH_NODES:
+            elif kind in (*WITH_NODES, Kind.ALONE):
                 # README's two commands. The other options keep apart two nodes on one machine, and allow unequal ones.
                 own = [f"--name={home.name}", f"--listen={HOST}:{ports[number]}", f"--http={HOST}:0"]
                 first = ["--invite", "--auto", f"--run={name}", "--allow-different=all"]

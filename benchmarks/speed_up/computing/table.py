@@ -64,7 +64,7 @@ class Table(Store):
 
     def _kinds(self) -> list[Kind]:
         """Return the kinds of cells that need no search."""
-        return [Kind.PLAIN, Kind.PAIR, Kind.NODES, *[Kind.OTHER] * bool(self.other_bin)]
+        return [Kind.PLAIN, Kind.PAIR, Kind.ALONE, Kind.NODES, *[Kind.OTHER] * bool(self.other_bin)]
 
     def _cells(self, recipes: list[Recipe], kinds: Collection[str]) -> Iterator[Cell]:
         """Yield each cell once those before it have run. Kinds alternate, as the machine's speed drifts."""

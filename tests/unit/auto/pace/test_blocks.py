@@ -79,7 +79,7 @@ for step, rows in enumerate(DataLoader(torch.ones(3000, 1), 1, shuffle=True)):
 for of_kind in counts:
     note(statistics.median_high(of_kind or [0]))
 """
-MOST_ADDED_TO_REAL, MOST_ADDED_TO_DRY = 310, 190
+MOST_ADDED_TO_REAL, MOST_ADDED_TO_DRY = 175, 80
 
 
 def test_a_node_beside_another_adds_few_calls_to_real_and_dry_steps(tmp_path: Path) -> None:
@@ -87,3 +87,45 @@ def test_a_node_beside_another_adds_few_calls_to_real_and_dry_steps(tmp_path: Pa
     real, dry = run_script(tmp_path, COUNTING, size=3000, epochs=1).notes
     assert 0 < real - plain <= MOST_ADDED_TO_REAL
     assert 0 < dry <= plain + MOST_ADDED_TO_DRY
+
+
+HABITS = """
+from adpsgd_node.trainer import iteration_scheduler
+from adpsgd_node.core.loop import pace
+from adpsgd_node.trainer.dry.iterations import ITERATIONS
+iteration_scheduler.BLOCK_S = pace.BLOCK_S = 1000.0
+
+loader, inside = DataLoader(range({size}), 3, shuffle=True), 0
+for epoch in range({epochs}):
+    seen = 0
+    for step, rows in enumerate(loader):
+        seen += len(rows)
+        inside += ITERATIONS.in_block
+        {before}
+        backward(rows)
+        update()
+        {after}
+    note([step, seen])
+note(inside)
+"""
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("pass", "pass"),
+        ("pass", "if step % 37 == 0: next(iter(DataLoader(range(9), 3)))"),
+        ("if step % 41 == 0: torch.no_grad()(model.eval())(torch.ones(1, 1)); model.train()", "pass"),
+    ],
+    ids=["usual", "looks at other data", "validates"],
+)
+def test_blocks_keep_the_batches_and_rows_of_each_pass(tmp_path: Path, nodes: int, before: str, after: str) -> None:
+    size = 1501  # the last batch is short
+    source = HABITS.format(size=size, epochs=2, before=before, after=after)
+    outcome = run_script(tmp_path, source, nodes=nodes, size=size, batch=3, epochs=2)
+    *passes, inside = outcome.notes
+    assert (outcome.steps, outcome.warnings, passes) == (2 * 501, [], [[500, size]] * 2)
+    assert inside > 300
+    if nodes == 1:
+        assert sorted(outcome.rows) == sorted([*range(size)] * 2)

@@ -113,3 +113,14 @@ def test_a_step_that_is_counted_after_its_change_was_measured_gives_nothing_to_c
     assert own.measure(ALL) == own.measure(ALL) == b""
     step(model_buffer, 1e-4 * OTHER)  # a rate that has really fallen so far
     assert like(own.measure(ALL), OTHER) == pytest.approx(1, abs=1e-2)
+
+
+def test_with_a_size_limit_only_the_small_tensors_are_sampled() -> None:
+    shapes = {"first": (1 << 22,), "layer": (50, 60), "second": (1 << 22,), "third": (1 << 22,), "bias": (60,)}
+    specs = [TensorSpec(name, shape, "float32", Segment.PARAMETERS) for name, shape in shapes.items()]
+    layout = Layout.build(specs, 1 << 16)
+    sampled = {
+        layout.chunks[chunk][0] + at for chunk, all_at in sampled_parameters(layout, 3000).items() for at in all_at
+    }
+    small = (placement for placement in layout.placements if placement.spec.name in ("layer", "bias"))
+    assert sampled == {at for placement in small for at in range(placement.start, placement.stop)}

@@ -395,3 +395,17 @@ async def test_the_only_donor_is_waited_for_until_its_probation_ends() -> None:
     assert (donor.given, fetching.done()) == ([], False)
     donor.held = False
     assert set(await fetching) == {"n0"}
+
+
+@leaves_no_fetch
+async def test_only_the_chunks_that_differ_from_the_scripts_own_are_copied() -> None:
+    group = group_of(5)
+    giver = await group.add()
+    fetcher, model_buffer, metrics = group.joiner()
+    model_buffer.live[:] = giver.model_buffer.live
+    model_buffer.live_chunk(4)[-1] += 1
+    giver.model_buffer.add_delta(1, np.ones(CHUNK_BYTES // 4, np.float32))
+    await fetcher.fetch(group.members, model_buffer)
+    assert counted(metrics, "adpsgd_model_bytes_fetched_total") == 2 * CHUNK_BYTES
+    np.testing.assert_allclose(model_buffer.live_chunk(1), giver.model_buffer.live_chunk(1) + 1, rtol=1e-6)
+    np.testing.assert_array_equal(model_buffer.live_chunk(4), giver.model_buffer.live_chunk(4))

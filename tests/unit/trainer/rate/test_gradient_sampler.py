@@ -69,3 +69,38 @@ def test_the_sample_is_bounded_and_covers_the_columns_of_a_matrix(sizes):
     assert len(sampled) <= MAX_TENSORS
     assert MAX_COORDINATES / 3 < sum(map(len, sampled.values())) <= MAX_COORDINATES
     assert len({element % 16 for element in max(sampled.values(), key=len)}) == 16
+
+
+def sampled_with_table(kind: str, *, heard: int = 0):
+    """Return the header after up to 20 steps of a small layer beside a large table, and the layer's gradient."""
+    table, layer = nn.Embedding(100_000, 8, sparse=kind == "sparse"), nn.Linear(8, 16)
+    model = nn.ModuleList([table, layer])
+    header = sampling(model, optimizer := torch.optim.SGD(model.parameters(), 0.1))
+    header.sample_gradient, header.heard_size_limit = 1, heard
+    for _ in range(20):
+        optimizer.zero_grad()
+        inputs = torch.randn(4, 8) if kind == "unused" else table(torch.arange(4))
+        loss = layer(inputs).square().sum() + (table.weight.sum() if kind == "busy" else 0)
+        (loss * (kind != "no loss")).backward()
+        optimizer.step()
+        if header.gradient_sampled:
+            break
+    assert header.gradient_sampled == 1
+    return header, torch.cat([layer.weight.grad.flatten(), layer.bias.grad]).numpy()
+
+
+@pytest.mark.parametrize("kind", ["unused", "dense", "sparse"])
+def test_a_large_table_with_hardly_any_gradient_is_left_out(kind):
+    header, gradient = sampled_with_table(kind)
+    assert header.size_limit == 400_000
+    np.testing.assert_array_equal(header.gradient[: header.gradient_length], gradient)
+
+
+@pytest.mark.parametrize("kind", ["busy", "no loss"])
+def test_a_table_stays_if_it_has_gradients_or_nothing_has(kind):
+    assert sampled_with_table(kind)[0].size_limit == 0
+
+
+@pytest.mark.parametrize(("heard", "taken"), [(1000, 1000), (16, 0)])
+def test_the_limit_of_a_peer_is_taken_if_enough_values_remain(heard, taken):
+    assert sampled_with_table("busy", heard=heard)[0].size_limit == taken
