@@ -111,6 +111,13 @@ def computing(result: Result, *, details: bool = True) -> str:
         row("seconds", "{:.0f}", lambda a: a["seconds"], "plain"),
         row("ms a step", "{:.1f}", lambda a: 1000 / speed(a), "plain"),
         row("ms a step of two plain scripts at once", "{:.1f}", lambda a: 1000 / speed(a), "pair"),
+        row(
+            "a node alone: steps a second, over plain Python's",
+            "{:.2f}",
+            lambda a, b: speed(a) / speed(b),
+            "alone",
+            "plain",
+        ),
         *of_nodes("two nodes", "nodes"),
         *of_nodes("the other installation", "other"),
         *loss_and_speed_up("DDP", "ddp"),
@@ -121,7 +128,7 @@ def computing(result: Result, *, details: bool = True) -> str:
     ]
     if not details:
         ours = of_nodes("two nodes", "nodes")
-        rows = [*rows[:3], *ours[:3], *ours[-2:], *loss_and_speed_up("DDP", "ddp")]
+        rows = [*rows[:5], *ours[:4], *ours[-2:], *loss_and_speed_up("DDP", "ddp")]
     return markdown(["", *result["scripts"]], [cells for cells in rows if any(cells[1:])])
 
 

@@ -276,5 +276,6 @@ def _literals() -> frozenset[str]:
         *ROOT.glob("benchmarks/**/*.py"),
         *ROOT.glob("adpsgd_node/tasks/*.py"),
         ROOT / "tests/oracle/__main__.py",
+        ROOT / "tests/support/campaign.py",
     ]
     return frozenset(flag for path in scripts for flag in re.findall(r'"(--[a-z][\w-]*)"', path.read_text()))

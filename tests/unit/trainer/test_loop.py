@@ -237,7 +237,7 @@ def test_scale_lr_follows_the_nodes_and_the_progress_of_the_run(script: Script) 
 @pytest.mark.parametrize("together", [False, True])
 def test_a_loop_over_a_stream_ends_with_the_run_unless_nodes_step_together(start: Start, together: bool) -> None:
     daemon, node = start(), Training().join()
-    node._loop.host = replace(node._loop.host, stops_alone=not together)
+    node._loop.data.host = replace(node._loop.host, stops_alone=not together)
     daemon.model_buffer.header.command = Command.STOP
     assert len(list(node.shard(Rows()))) == (100 if together else 0)
     node.detach()

@@ -15,7 +15,7 @@ def loss(monkeypatch: pytest.MonkeyPatch) -> BackwardLoss:
         monkeypatch.setattr(torch.amp.GradScaler, name, getattr(torch.amp.GradScaler, name))
     monkeypatch.setattr(backward_loss, "READ_EVERY_S", 1000.0)
     made = BackwardLoss()
-    made.install(lambda function: function)
+    made.install()
     return made
 
 

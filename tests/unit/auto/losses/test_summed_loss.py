@@ -30,7 +30,7 @@ def test_a_sum_shows_in_the_division_of_its_gradient(monkeypatch, before_step, i
         for name in [name for name in vars(owner) if name.startswith(("clip_grad", "unscale_"))]:
             monkeypatch.setattr(owner, name, getattr(owner, name))  # so that it is restored
     weight, scaler = torch.ones(4, requires_grad=True), torch.amp.GradScaler("cpu", enabled=scales)
-    summed, optimizer = SummedLoss(lambda function: function), torch.optim.SGD([weight])
+    summed, optimizer = SummedLoss(), torch.optim.SGD([weight])
     summed.install()
     summed.watch(optimizer)
     (loss := scaler.scale(40 * weight.mean())).backward()
@@ -46,7 +46,7 @@ def test_what_a_compiled_step_does_to_the_gradient_is_not_taken_for_a_division(m
         for name in [name for name in vars(owner) if name.startswith(("clip_grad", "unscale_"))]:
             monkeypatch.setattr(owner, name, getattr(owner, name))  # so that it is restored
     weight = torch.ones(4, requires_grad=True)
-    summed, optimizer = SummedLoss(lambda function: function), torch.optim.SGD([weight])
+    summed, optimizer = SummedLoss(), torch.optim.SGD([weight])
     summed.install()
     summed.watch(optimizer)
     clip = torch.compile(lambda: utils.clip_grad_norm_([weight], 0.001), backend="eager")
@@ -61,7 +61,7 @@ def test_what_a_compiled_step_does_to_the_gradient_is_not_taken_for_a_division(m
 
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 def test_a_summed_cross_entropy_is_a_sum_without_any_division(reduction):
-    summed = SummedLoss(lambda function: function)
+    summed = SummedLoss()
     loss = functional.cross_entropy(torch.ones(3, 3, requires_grad=True), torch.arange(3), reduction=reduction)
     loss.backward()
     summed.backward(loss)

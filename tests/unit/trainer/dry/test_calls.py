@@ -445,6 +445,6 @@ def test_a_loaders_thread_does_not_end_the_repeating() -> None:
 def test_the_patch_of_modules_has_the_lines_of_torchs_own_function() -> None:
     with dry_patches():
         patch = inspect.getsource(nn.Module.__call__.__code__)
-    own = inspect.getsource(nn.Module._wrapped_call_impl).replace("*args, **kwargs", "*given, **named")
+    own = inspect.getsource(nn.Module._wrapped_call_impl)
     lines = [line.partition("#")[0].strip() for line in own.splitlines()[1:]]
     assert all(line in patch for line in lines if line != "else:")
