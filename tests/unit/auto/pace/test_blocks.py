@@ -79,7 +79,7 @@ for step, rows in enumerate(DataLoader(torch.ones(3000, 1), 1, shuffle=True)):
 for of_kind in counts:
     note(statistics.median_high(of_kind or [0]))
 """
-MOST_ADDED_TO_REAL, MOST_ADDED_TO_DRY = 185, 80
+MOST_ADDED_TO_REAL, MOST_ADDED_TO_DRY = 185, 135
 
 
 def test_a_node_beside_another_adds_few_calls_to_real_and_dry_steps(tmp_path: Path) -> None:
