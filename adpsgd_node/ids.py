@@ -13,7 +13,7 @@ from typing import NamedTuple, NewType
 RELEASE = "0.9.0"
 """Version of the code that this process runs. The installed metadata would not do: pip may replace it meanwhile."""
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 """Version of the peer protocol, raised whenever the meaning of a message changes. Nodes with different versions refuse
 each other and say why."""
 

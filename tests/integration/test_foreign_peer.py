@@ -61,14 +61,14 @@ class ForeignPeer:
         for name, value in changed.items():
             setattr(self.member, name, value)
         self.member.incarnation += 1
-        packet = membership_pb2.Packet(protocol=2, run_id=RUN, source=self.member)
+        packet = membership_pb2.Packet(protocol=3, run_id=RUN, source=self.member)
         await self.call("Membership/Deliver", packet, membership_pb2.DeliverResponse)
 
     async def fetch(self) -> tuple[npt.NDArray[np.float32], int]:
         """Fetch the node's parameters; return them with the size of a chunk in bytes."""
         stream = self.stream("Model/Fetch", model_pb2.FetchFrame)
         await stream.write(
-            model_pb2.FetchFrame(request=model_pb2.FetchRequest(protocol=2, run_id=RUN, schema=schema()))
+            model_pb2.FetchFrame(request=model_pb2.FetchRequest(protocol=3, run_id=RUN, schema=schema()))
         )
         await stream.done_writing()
         header, *chunks, last = [frame async for frame in frames(stream)]
@@ -83,7 +83,7 @@ class ForeignPeer:
         parts = [vector[at : at + chunk_bytes // 4] for at in range(0, len(vector), chunk_bytes // 4)]
         stream = self.stream("Exchange/Converse", exchange_pb2.ExchangeFrame)
         opening = exchange_pb2.Open(
-            protocol=2,
+            protocol=3,
             run_id=RUN,
             schema=schema(),
             initiator=self.member.name,
@@ -122,13 +122,13 @@ async def test_a_peer_written_from_the_documents_takes_part(nodes: Nodes) -> Non
     status = await node.training()
     peer = ForeignPeer(status.self_member.address)
 
-    request = membership_pb2.JoinRequest(protocol=2, run_id=RUN, source=peer.member)
+    request = membership_pb2.JoinRequest(protocol=3, run_id=RUN, source=peer.member)
     joined = await peer.call("Membership/Join", request, membership_pb2.JoinResponse)
     assert not joined.HasField("refusal"), joined
     offer = await peer.call(
         "Model/Offer",
         model_pb2.OfferRequest(
-            protocol=2,
+            protocol=3,
             run_id=RUN,
             schema=schema(),
             source=peer.member,

@@ -109,7 +109,7 @@ def test_help_keeps_its_brackets(words: list[str], text: str) -> None:
 
 @pytest.mark.parametrize("asked", ["version", "--version"])
 def test_version_is_told(cli, asked: str) -> None:
-    assert cli(asked) == "adpsgd-node 0.9.0 (protocol 2)\n"
+    assert cli(asked) == "adpsgd-node 0.9.0 (protocol 3)\n"
 
 
 def test_completion_can_be_shown_for_a_shell(cli, monkeypatch: pytest.MonkeyPatch) -> None:
