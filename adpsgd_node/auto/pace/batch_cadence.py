@@ -546,6 +546,8 @@ class BatchCadence:
 
     def node_finished(self) -> None:
         """Make the batches dry that the script has fetched ahead, as the model is the run's final one."""
+        if ITERATIONS.is_on:  # such a batch is no copy of the remembered one
+            ITERATIONS.calls.comparisons.expect_differences()
         self._plan = DRY_STEP
         self._waiting = deque(_Batch(batch.number, DRY_STEP, 0.0) for batch in self._waiting)
         if self._entered is not None:

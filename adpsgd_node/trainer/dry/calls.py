@@ -133,7 +133,7 @@ class Calls:
         self._has_ranks = collectives.has_ranks()
         self._effects: weakref.WeakKeyDictionary[nn.Module, Effects] = weakref.WeakKeyDictionary()
         self._origins = Origins()
-        self._comparisons = Comparisons(device)
+        self.comparisons = Comparisons(device)
         self._records: dict[Key, _Record] = {}
         self._counts: dict[Site, int] = {}
         """How often the present iteration has made each call."""
@@ -218,7 +218,7 @@ class Calls:
     def _drop_overwritten(self, key: Key, record: _Record) -> None:
         """Give up the outputs that a kernel has written to, as a fused loss stores its gradient in the logits."""
         for place, kept in enumerate(record.outputs):
-            if not self._comparisons.are_equal((key, place), kept.sampled()):
+            if not self.comparisons.are_equal((key, place), kept.sampled()):
                 kept.drop()
                 self._copied.add(key[0])
 
@@ -232,7 +232,7 @@ class Calls:
             if (of_tensor := kept.pairs_with(tensor)) is None:
                 return False
             pairs += of_tensor
-        return self._comparisons.are_equal(key, pairs)
+        return self.comparisons.are_equal(key, pairs)
 
     def _match_of_all_ranks(self, match: _Match, record: _Record | None) -> _Match:
         # A script may use other outputs than the loss on one rank only, which could not compute them alone.

@@ -56,6 +56,10 @@ class Comparisons:
         self._queued_type = device.type if has_streams(device) else ""
         self._histories = defaultdict[Hashable, _History](_History)
 
+    def expect_differences(self) -> None:
+        """Let each comparison wait again, until its results are steady."""
+        self._histories.clear()
+
     def are_equal(self, key: Hashable, pairs: Sequence[Pair]) -> bool:
         """Return whether both tensors of each pair have the same values. key: identifies the comparison."""
         on_device = []

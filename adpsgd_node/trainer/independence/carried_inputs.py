@@ -9,9 +9,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from adpsgd_node.trainer.dry.calls import Key, Site
 from adpsgd_node.trainer.dry.computing import Call
@@ -44,6 +46,8 @@ class ComparedInputs(ABC):
         self._inputs: _Inputs = {}
         self._last_inputs: _Inputs = {}
         self._counts = Counter[Site]()
+        self._outputs: set[StorageWeakRef] = set()
+        """The memory of what the calls of this iteration have returned with gradients."""
         self._is_dry = self._was_dry = self._repeats_draws = False
 
     def note_call(self, site: Site, call: Call) -> None:
@@ -52,18 +56,23 @@ class ComparedInputs(ABC):
         self._repeats_draws = ITERATIONS.has_rewound
         self._counts[site] += 1
         for place, tensor in enumerate(tensors_in((call.args, call.kwargs))):
-            is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
-            # An input with gradients is computed from the weights, which change.
-            if is_plain and tensor.numel() > 1 and not tensor.requires_grad:
+            # An input with gradients is computed from the weights, which change. So is a GAN's detached fake.
+            is_data = _is_plain(tensor) and tensor.numel() > 1 and not tensor.requires_grad
+            if is_data and StorageWeakRef(tensor.untyped_storage()) not in self._outputs:
                 values = tensor.reshape(-1)[:: tensor.numel() // MAX_SAMPLED | 1].clone()
                 self._inputs[(site, self._counts[site]), place] = call.name, tensor.shape, values
+
+    def note_output(self, output: Any) -> None:
+        if not self.is_done and len(self._outputs) < MAX_TENSORS:
+            computed = (tensor for tensor in tensors_in(output) if _is_plain(tensor) and tensor.requires_grad)
+            self._outputs.update(StorageWeakRef(tensor.untyped_storage()) for tensor in computed)
 
     def iteration_begins(self, *, is_dry: bool) -> None:
         if self._inputs:
             if not self.is_done:
                 self._compare()
             self._last_inputs, self._was_dry = self._inputs, self._is_dry
-        self._inputs, self._counts, self._is_dry = {}, Counter(), is_dry
+        self._inputs, self._counts, self._outputs, self._is_dry = {}, Counter(), set(), is_dry
 
     def _pairs(self) -> dict[_Place, tuple[_Input, _Input]]:
         """Return each input of the latest iteration with that of the iteration before, if their shapes agree."""
@@ -146,6 +155,10 @@ class InputsWithoutLoader(ComparedInputs):
         self.is_done = has_state or only_reads_on or not moving
         if has_state and moving:
             self._found(f"an input of {moving[0]}")
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    return type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
 
 
 def _are_equal(one: _Input, other: _Input) -> bool:

@@ -60,7 +60,9 @@ class Check:
 
     def call(self, site: Site, call: Call, make: Callable[[], Any]) -> Any:
         self._inputs.note_call(site, call)
-        return self._model.call(site, call, make)
+        output = self._model.call(site, call, make)
+        self._inputs.note_output(output)
+        return output
 
     def load(self, loader: Any, load: Callable[[], Any]) -> Any:
         self._tables.iteration_ends()

@@ -156,6 +156,10 @@ NO_STATE = {
     "sums and lists": {"setup": "total, all = 0, []", "after": "total += loss.item(); all.append(outputs.detach())"},
     "a count of each class": {"setup": "seen = collections.Counter()", "after": "seen.update((rows % 3).tolist())"},
     "a meter in the model": {"init": "self.calls = self.total = 0", "forward": COUNTS + "1; self.total += hidden.data"},
+    "a detached output of a call that dry iterations compute": {
+        "setup": "caught = {}; net.head.register_forward_hook(lambda _, given, out: caught.update(out=out))",
+        "before": "net(net(inputs)[0].detach())",
+    },
     "a result in an attribute": {"forward": "self.penalty = hidden.square().mean()"},
     "a cache in the model": {
         "init": "self.table = None",

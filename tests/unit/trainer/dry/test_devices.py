@@ -287,6 +287,14 @@ def test_a_comparison_that_has_misled_once_waits_from_then_on(waits) -> None:
     assert len(waits) == 3 * STEADY_AFTER + 1
 
 
+@pytest.mark.usefixtures("waits")
+def test_a_difference_that_the_node_expects_is_found_at_once() -> None:
+    compared, one, other = Comparisons(torch.device("cpu")), torch.zeros(2), torch.ones(2)
+    assert all(compared.are_equal("key", [(one, one)]) for _ in range(2 * STEADY_AFTER))
+    compared.expect_differences()
+    assert not compared.are_equal("key", [(one, other)])
+
+
 @pytest.mark.parametrize("script_draws", [False, True])
 def test_a_devices_generator_is_set_only_for_a_script_that_draws_from_it(monkeypatch, script_draws: bool) -> None:
     generator, changes = torch.Generator(), []
