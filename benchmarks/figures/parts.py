@@ -504,7 +504,7 @@ PARTS = {
     "example": Part("The example of README", 'make -s speed-up DO="example"', 'DO="example --small"', example_stages),
     "computing": Part(
         "Steps that compute",
-        'make -s speed-up DO="computing --scripts readme line mlp --kinds plain nodes --repeats 1"',
+        'make -s speed-up DO="computing --scripts readme line mlp --kinds plain pair alone nodes"',
         'DO="computing --small --scripts line --repeats 1"',
         functools.partial(computing, details=False),
     ),
