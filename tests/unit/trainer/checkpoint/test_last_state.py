@@ -23,7 +23,7 @@ from adpsgd_node.model_buffer import Command, TrainerState
 from adpsgd_node.model_buffer.header import SAVE_SIGNAL
 from adpsgd_node.trainer.checkpoint.state import capture
 from adpsgd_node.trainer.checkpoint.state_saver import LeavingCallbacks, StateSaver, UrgentSave
-from adpsgd_node.trainer.loop import Loop
+from adpsgd_node.trainer.loop_steps import LoopSteps
 from support.fake_daemon import FakeDaemon
 from support.joined_script import Start, Training, fake_daemons, new_header, until
 
@@ -250,8 +250,8 @@ def test_sigterm_at_any_moment_of_a_step_keeps_the_optimizers(
                 if moment in moments and node.step == 3:
                     signal.raise_signal(signal.SIGTERM)
 
-            begin = Loop.begin_step
-            monkeypatch.setattr(Loop, "begin_step", lambda loop: at("begin") or begin(loop))
+            begin = LoopSteps.begin
+            monkeypatch.setattr(LoopSteps, "begin", lambda counter: at("begin") or begin(counter))
             for _ in range(5):
                 if moment == "no-op" and node.step == 3:
                     node._loop.no_ops.skip_next(catching_up=False)
