@@ -51,7 +51,7 @@ class Node:
         self.model = 1.0 + run.apart / math.sqrt(2) * run.noise.standard_normal(VALUES)
         self.model_s = run.model_s * run.rng.uniform(1.0, 2.0)
         self.models_sent = self.sketches_sent = 0
-        self.agreed = self.exchanging = self.one_at_a_time = False
+        self.agreed = self.exchanging = self.one_at_a_time = self.is_mostly_idle = False
         self.inbound: list[Node] = []
         self.view: tuple[Member, ...] = ()
         self.changed = Watch()

@@ -150,6 +150,11 @@ class ExchangeIO(ExchangeHost[Undo]):
         await self._changed.until(lambda: not (self.one_at_a_time and self.inbound))
 
     @property
+    def is_mostly_idle(self) -> bool:
+        """Whether most chunks of the model stay as they are on all nodes."""
+        return self.averager is not None and 2 * len(self.averager.distances.idle) > len(self.averager.spans)
+
+    @property
     def elements(self) -> int:
         """Number of values in the model; 0: there is no model yet."""
         return 0 if self.model_buffer is None else self.model_buffer.layout.elements

@@ -53,6 +53,8 @@ class FinalAveraging(Ending):
         self._last_distances: dict[str, float] = {}
         self._in_a_row: dict[NodeId, int] = {}
         """The latest partner, and the number of exchanges with it since one with another."""
+        self._averaged_with: set[str] = set()
+        """The peers with which this node has made a complete exchange after the run's last step."""
         self._exchange_s = 0.0
         """Duration of the latest exchange."""
         self._unanswered: set[str] = set()
@@ -78,7 +80,7 @@ class FinalAveraging(Ending):
         stopped = self._gossip.check_all_stopped()
         if not stopped:
             self._agreement.reset()
-            self._in_a_row = {}
+            self._in_a_row, self._averaged_with = {}, set()
             self._sweeps = agreement.Sweeps()
         far = self._agreement.far(self._edges(), self._diameter)
         self._gossip.set_due(self._due(far) if stopped else ())
@@ -139,7 +141,8 @@ class FinalAveraging(Ending):
         return failed
 
     async def instead_of_exchange(self, member: Member, address: Address) -> Outcome | None:
-        if self._compare is None:
+        # Beside large idle tensors, the trained ones seem close whatever their values are. Their exchange is cheap.
+        if self._compare is None or (self._engine.is_mostly_idle and member.name not in self._averaged_with):
             return None
         loop, stage = asyncio.get_running_loop(), self.stage
         began = loop.time()
@@ -179,5 +182,7 @@ class FinalAveraging(Ending):
             now=now,
             distance_after=report.distance_after if complete and report.exact else None,
         )
+        if complete:
+            self._averaged_with.add(report.peer.name)
         self._in_a_row = {report.peer: self.in_a_row(report.peer) + 1} if complete else {}
         self.late_differences += not report.distance <= STILL  # also counts a distance of NaN

@@ -41,6 +41,7 @@ class EngineOfRecord:
     """Completes every exchange at once, but with those that refuse, and keeps whom it was with."""
 
     elements = 1000
+    is_mostly_idle = False
     inbound: tuple[ExchangeKey, ...] = ()
 
     def __init__(self) -> None:
@@ -394,6 +395,13 @@ async def test_after_training_only_models_that_differ_are_exchanged(distances: d
     bench = await settled_bench(distances)
     assert set(bench.engine.called) == set(called)
     assert called or re.search(rb'exchanges_total{outcome="close",role="initiator"} [1-9]', bench.metrics.render())
+    bench.gossip.close()
+
+
+async def test_a_mostly_idle_model_is_exchanged_after_training_although_it_seems_close(monkeypatch) -> None:
+    monkeypatch.setattr(EngineOfRecord, "is_mostly_idle", True)
+    bench = await settled_bench({"b": 1e-6})
+    assert set(bench.engine.called) == {"b"}
     bench.gossip.close()
 
 
