@@ -114,8 +114,10 @@ def test_the_script_knows_nothing_of_nodes() -> None:
 def test_the_manual_gets_the_table_without_its_details(bench: Bench, code: SimpleNamespace) -> None:
     bench.measure("plain", "pair", "nodes")
     assert code.parts.PARTS["computing"].table(bench.table.results()).splitlines()[5:] == [
+        "| ms a step of two plain scripts at once | 12.5 |",
         "| two nodes: loss compared with one machine's | +0.5 % |",
         "| **two nodes: speed-up** | **1.50** |",
         "| speed-up in steps | 1.50 |",
+        "| steps a second of the slower node, over that of two plain scripts at once | 0.90 |",
         "| bytes sent for each parameter and step | 0.30 |",
     ]
