@@ -58,14 +58,14 @@ class ComparedInputs(ABC):
         for place, tensor in enumerate(tensors_in((call.args, call.kwargs))):
             # An input with gradients is computed from the weights, which change. So is a GAN's detached fake.
             is_data = _is_plain(tensor) and tensor.numel() > 1 and not tensor.requires_grad
-            if is_data and StorageWeakRef(tensor.untyped_storage()) not in self._outputs:
+            if is_data and _memory_of(tensor) not in self._outputs:
                 values = tensor.reshape(-1)[:: tensor.numel() // MAX_SAMPLED | 1].clone()
                 self._inputs[(site, self._counts[site]), place] = call.name, tensor.shape, values
 
     def note_output(self, output: Any) -> None:
         if not self.is_done and len(self._outputs) < MAX_TENSORS:
             computed = (tensor for tensor in tensors_in(output) if _is_plain(tensor) and tensor.requires_grad)
-            self._outputs.update(StorageWeakRef(tensor.untyped_storage()) for tensor in computed)
+            self._outputs.update(map(_memory_of, computed))
 
     def iteration_begins(self, *, is_dry: bool) -> None:
         if self._inputs:
@@ -159,6 +159,10 @@ class InputsWithoutLoader(ComparedInputs):
 
 def _is_plain(tensor: Tensor) -> bool:
     return type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
+
+
+def _memory_of(tensor: Tensor) -> StorageWeakRef:
+    return StorageWeakRef(tensor.untyped_storage())  # type: ignore[no-untyped-call]
 
 
 def _are_equal(one: _Input, other: _Input) -> bool:
