@@ -57,7 +57,7 @@ class Comparisons:
         self._histories = defaultdict[Hashable, _History](_History)
 
     def expect_differences(self) -> None:
-        """Let each comparison wait again, until its results are steady."""
+        """Make each comparison wait for the device again, until its results are steady."""
         self._histories.clear()
 
     def are_equal(self, key: Hashable, pairs: Sequence[Pair]) -> bool:

@@ -25,7 +25,7 @@ class Check:
         self, training: Training, steps: Steps, counts: LoaderCounts, found: Callable[[Cause, str], None]
     ) -> None:
         """found: gets a sign, and the name of what has shown it."""
-        self._has_seen_real = False
+        self._has_seen_real, self._steps = False, steps
         exchanged = training.guard.inventory.exchanged
         self._model = ModelState(
             averaged={(id(entry.owner._buffers), entry.slot) for entry in exchanged if not entry.own},
@@ -53,7 +53,7 @@ class Check:
 
     def iteration_begins(self, *, is_dry: bool) -> None:
         self._inputs.iteration_begins(is_dry=is_dry)
-        self._tables.iteration_ends()
+        self._tables.iteration_ends(self._steps.tried + self._steps.dry)
         if not is_dry:
             self._has_seen_real = True
             self._tables.iteration_begins()
@@ -65,5 +65,5 @@ class Check:
         return output
 
     def load(self, loader: Any, load: Callable[[], Any]) -> Any:
-        self._tables.iteration_ends()
+        self._tables.iteration_ends(self._steps.tried + self._steps.dry)
         return self._counts.load(loader, load)

@@ -49,6 +49,8 @@ class RowTables:
         self._tables: list[Any] | None = None
         self._before: list[Any] | None = None
         self._iterations = 0
+        self._step: int | None = None
+        """The script's step in which the latest iteration has ended."""
 
     def iteration_begins(self) -> None:
         if self.is_done:
@@ -62,12 +64,16 @@ class RowTables:
             self._tables = list(filter(self._may_be_table, things))
         self._before = list(map(self._reading, self._tables))
 
-    def iteration_ends(self) -> None:
+    def iteration_ends(self, step: int) -> None:
         """Call this before the next batch is loaded, as a data set's cache is no table of the training."""
         if self._tables is None or self._before is None:
             return
         pairs, self._before = zip(self._tables, self._before, strict=True), None
-        self._tables = [table for table, before in pairs if self._has_written_rows(table, before)]
+        written = [table for table, before in pairs if self._has_written_rows(table, before)]
+        last_step, self._step = self._step, step
+        if not written and last_step in (None, step):  # a script may fetch all batches of a step before it computes
+            return
+        self._tables = written
         self._iterations += 1
         self.is_done = not self._tables or self._iterations == WRITING_ITERATIONS
         if self.is_done and self._tables:
