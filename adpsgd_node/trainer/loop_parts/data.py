@@ -252,7 +252,7 @@ class LoopData:
             self.passes.leave(drawing.this)
 
     def release_samples(self) -> None:
-        """Let other nodes have this node's samples until its next real batch, as the script has far to catch up."""
+        """Release this node's samples to other nodes until its next real batch, as the script is far behind."""
         if (assigned := self.host.source.assigned) is not None and (shape := self.passes.shape) is not None:
             assigned.want(shape.size, 0, shape.group)
             assigned.release()

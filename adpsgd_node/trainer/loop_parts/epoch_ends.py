@@ -1,4 +1,4 @@
-"""Let the nodes agree on one model at the end of each epoch, where a script usually validates."""
+"""Request an agreement on one model at the end of each epoch, where a script usually validates."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class EpochEnds:
         )
 
     def announce(self) -> None:
-        """Let the other nodes expect this one at the end of its pass, if that pass is a part of an epoch."""
+        """Announce that this node will join the agreement at the end of its pass, if that pass is part of an epoch."""
         this = self.passes.current
         assert this is not None, "its first step begins"
         has_epochs = this.shape is not None and not (
