@@ -1,8 +1,10 @@
 """Time what users do with a run of two nodes under `--auto`, for models of several sizes.
 
-    python benchmarks/features.py --millions 0.1,25
+    python benchmarks/features.py --millions 25,250
+    PYTHONPATH=tests python benchmarks/features.py --device sim
 
-Prints a table of seconds, and then one JSON object. Plain Python's times show what the script takes by itself.
+Prints each row to the standard error as it comes, and then a table and one JSON object to the standard output. Plain
+Python's times show what the script takes by itself.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from cluster import BenchmarkNode, start_node, steps_file, time_command
@@ -24,36 +28,44 @@ from figures.parts import features
 from speed_up.processes import wait
 
 from adpsgd_cli.demo.cluster import HOST, free_ports
+from adpsgd_node.checkpoint.manifest import TRAINER_FILE
 
-SCRIPT = str(Path(__file__).with_name("validating.py"))
+SCRIPT = str(Path(__file__).with_name("paced.py"))
 LIMIT_S = 180.0
-SHORT, ENDLESS = 2, 10_000
+SHORT, ENDLESS = 3, 10_000
 """Epochs of a run that is timed to its end, and of one that is stopped."""
-STEPS_BEFORE_JOIN = 100
-"""The late node misses two validations."""
+STEPS_BEFORE_JOIN = 110
+"""The late node misses a validation."""
 AGREED, AGREEING_S = ("adpsgd_agreements_total{", '"agreed"'), "adpsgd_agreement_seconds_total"
+EXCHANGES, EXCHANGING_S = "adpsgd_exchange_seconds_count", "adpsgd_exchange_seconds_sum"
+MEMORY_POLL_S = 0.2
+MEMORY = "peak memory of a node beyond plain Python's, in bytes for each parameter"
 
-Seconds = dict[str, float]
+Rows = Iterator[tuple[str, float]]
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """What `SCRIPT` trains."""
+
+    millions: str
+    device: str
+
+    def command(self, log: Path, epochs: int) -> list[str]:
+        return [SCRIPT, str(log), self.millions, str(epochs), self.device]
 
 
 class Run:
     """Starts the two nodes of a run, and kills those that remain."""
 
-    def __init__(self, folder: Path, width: int, epochs: int, stack: contextlib.ExitStack) -> None:
+    def __init__(self, folder: Path, model: Model, epochs: int, stack: contextlib.ExitStack) -> None:
         self.folder, self._stack = folder, stack
-        self._arguments = [str(width), str(epochs)]
+        self._model, self._epochs = model, epochs
         self._addresses = [f"{HOST}:{port}" for port in free_ports(4)]
 
     def words(self, number: int) -> list[str]:
         seeds = [f"--seeds={self._addresses[0]}"] * number
-        return [
-            "--auto",
-            "--allow-different=all",
-            *seeds,
-            SCRIPT,
-            str(steps_file(self.folder, number)),
-            *self._arguments,
-        ]
+        return ["--auto", *seeds, *self._model.command(steps_file(self.folder, number), self._epochs)]
 
     def start(self, number: int) -> BenchmarkNode:
         steps_file(self.folder, number).unlink(missing_ok=True)
@@ -73,71 +85,114 @@ class Run:
 
 
 @contextlib.contextmanager
-def new_run(width: int, epochs: int) -> Iterator[Run]:
+def new_run(model: Model, epochs: int) -> Iterator[Run]:
     with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name, contextlib.ExitStack() as stack:
-        yield Run(Path(name), width, epochs, stack)
+        yield Run(Path(name), model, epochs, stack)
 
 
-def plain(width: int) -> Seconds:
-    with tempfile.TemporaryDirectory(prefix="adpsgd-bench-") as name:
-        log, began = Path(name, "steps"), time.monotonic()
-        subprocess.run([sys.executable, SCRIPT, log, str(width), "1"], check=True)
-        _, first, *_, last = map(float, log.read_text().split())
-        return {
-            "plain Python: command to first step": first - began,
-            "plain Python: last step to exit": time.monotonic() - last,
-        }
+class PeakMemory(threading.Thread):
+    """Samples the memory of a process and of the script whose id is in `log`, until that process ends."""
+
+    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
+        super().__init__(daemon=True)
+        self.bytes = 0
+        self._process, self._log = process, log
+        self.start()
+
+    def run(self) -> None:
+        while self._process.poll() is None:
+            with contextlib.suppress(OSError, IndexError, KeyError):  # the script has not begun, or has ended
+                pids = {self._process.pid, int(self._log.read_text().split(maxsplit=1)[0])}
+                own, shared = zip(*map(resident_bytes, pids), strict=True)
+                self.bytes = max(self.bytes, sum(own) + max(shared))
+            time.sleep(MEMORY_POLL_S)  # between two looks
 
 
-def ending(width: int) -> Seconds:
-    with new_run(width, SHORT) as run:
-        nodes = [run.start(0), run.start(1)]
+def resident_bytes(pid: int) -> tuple[int, int]:
+    """Return the private and the shared memory of a process. Its proportional set size takes too long to read."""
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return 1024 * int(fields["RssAnon"].split()[0]), 1024 * int(fields["RssShmem"].split()[0])
+
+
+def whole_runs(model: Model) -> Rows:
+    """Time the script to its end, under plain Python and on two nodes."""
+    with new_run(model, SHORT) as run:
+        log, began = run.folder / "plain.steps", time.monotonic()
+        script = subprocess.Popen([sys.executable, *model.command(log, SHORT)], stdout=subprocess.DEVNULL)
+        plain = PeakMemory(script, log)
+        assert script.wait(LIMIT_S) == 0
+        yield "plain Python: command to exit", time.monotonic() - began
+        yield "plain Python: command to first step", float(log.read_text().split()[1]) - began
+
+        began, nodes = time.monotonic(), [run.start(0), run.start(1)]
+        peaks = [PeakMemory(node.daemon, node.log) for node in nodes]
+        run.until(nodes[0], lambda: bool(nodes[0].steps()))
+        yield from first_agreement(run, nodes[0])
         for node in nodes:
             assert node.daemon.wait(LIMIT_S) == 0, node.last_lines()
-        return {"last step to exit": time.monotonic() - max(step for node in nodes for step in node.steps())}
+        yield "command to exit", time.monotonic() - began
+        yield "last step to exit", time.monotonic() - max(step for node in nodes for step in node.steps())
+        waits = [map(float, Path(f"{node.log}.waits").read_text().split()) for node in nodes]
+        first, last = map(max, zip(*waits, strict=True))
+        yield "the script's first two iterations", first
+        yield "its last two, and the last validation", last
+        yield MEMORY, (max(peak.bytes for peak in peaks) - plain.bytes) / (float(model.millions) * 1e6)
 
 
-def training(width: int) -> Seconds:
-    seconds: Seconds = {}
-    with new_run(width, ENDLESS) as run:
-        seconds["`doctor`"] = time_command(
-            run.folder, "doctor", f"--listen={HOST}:0", f"--http={HOST}:0", *run.words(0)
-        )
-        first, seconds["command to first step"] = run.start_timed(0)
+def first_agreement(run: Run, node: BenchmarkNode) -> Rows:
+    """Time the node's first agreement that succeeds, with its wait for the other node, and the exchanges before it."""
+    seconds = [0.0]
+
+    def has_agreed() -> bool:
+        has = node.metric(*AGREED) > 0
+        seconds.append(node.metric(AGREEING_S))
+        return has
+
+    run.until(node, has_agreed)
+    yield "an exchange", node.metric(EXCHANGING_S) / (node.metric(EXCHANGES) or math.nan)
+    yield "an agreement", seconds[-1] - max(earlier for earlier in seconds if earlier < seconds[-1])
+
+
+def commands(model: Model) -> Rows:
+    """Time what users do while the run trains."""
+    with new_run(model, ENDLESS) as run:
+        yield "`doctor`", time_command(run.folder, "doctor", f"--listen={HOST}:0", f"--http={HOST}:0", *run.words(0))
+        first, seconds = run.start_timed(0)
+        yield "command to first step", seconds
         run.until(first, lambda: len(first.steps()) >= STEPS_BEFORE_JOIN)
-        second, seconds["a late node: command to first step"] = run.start_timed(1)
-        seconds["an agreement"] = agreement(run, first)
+        second, seconds = run.start_timed(1)
+        yield "a late node: command to first step", seconds
         for command in ("status", "checkpoint", "export"):
-            seconds[f"`{command}`"] = time_command(run.folder, command, first.name, "--run=bench")
+            yield f"`{command}`", time_command(run.folder, command, first.name, "--run=bench")
         began = time.monotonic()
         first.exchanges()
-        seconds["`/metrics`"] = time.monotonic() - began
+        yield "`/metrics`", time.monotonic() - began
         began = time.monotonic()
         second.daemon.send_signal(signal.SIGTERM)
         second.daemon.wait(LIMIT_S)
-        seconds["SIGTERM to exit"] = time.monotonic() - began
-        _, seconds["a restart: command to first step"] = run.start_timed(1)
-    return seconds
+        yield "SIGTERM to exit", time.monotonic() - began
+        newest = max((run.folder / second.name / "checkpoints").glob("[0-9]*"))
+        assert (newest / TRAINER_FILE).exists(), second.last_lines()
+        yield "a restart: command to first step", run.start_timed(1)[1]
 
 
-def agreement(run: Run, node: BenchmarkNode) -> float:
-    """Return the seconds of the node's next attempt to agree that succeeds, with its wait for the other node."""
-    agreed, seconds = node.metric(*AGREED), [node.metric(AGREEING_S)]
-
-    def has_agreed() -> bool:
-        seconds.append(node.metric(AGREEING_S))
-        return node.metric(*AGREED) > agreed
-
-    run.until(node, has_agreed)
-    return node.metric(AGREEING_S) - seconds[-2]
+def measure(model: Model, parts: Sequence[Callable[[Model], Rows]]) -> dict[str, float]:
+    rows = {}
+    for name, value in (row for part in parts for row in part(model)):
+        rows[name] = value
+        print(f"{model.millions} million, {name}: {value:.2f}", file=sys.stderr, flush=True)
+    return rows
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Time a run's start, end and commands, by the model's size.")
-    parser.add_argument("--millions", default="0.1,25", help="of float32 parameters, a comma between two sizes")
+    parser.add_argument("--millions", default="25,250", help="of float32 parameters, a comma between two sizes")
+    parser.add_argument("--device", default="cpu", help="of the model; sim: the simulated device of the tests")
+    parser.add_argument("--no-commands", action="store_true", help="time only the runs that go to their end")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends the nodes, as Ctrl-C does
-    widths = {size: math.isqrt(round(float(size) * 1e6)) for size in parser.parse_args().millions.split(",")}
-    result = {"models": {size: plain(width) | ending(width) | training(width) for size, width in widths.items()}}
+    options = parser.parse_args()
+    parts = [whole_runs] if options.no_commands else [whole_runs, commands]
+    result = {"models": {size: measure(Model(size, options.device), parts) for size in options.millions.split(",")}}
     print(features(result), json.dumps(result), sep="\n")
 
 

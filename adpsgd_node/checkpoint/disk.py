@@ -14,7 +14,7 @@ from pathlib import Path
 
 from adpsgd_node.checkpoint.manifest import StoredFile
 from adpsgd_node.errors import CheckpointError
-from adpsgd_node.system.file_sync import sync_file
+from adpsgd_node.system.file_sync import sync_file, sync_path
 from adpsgd_node.text import binary_size
 
 
@@ -87,5 +87,4 @@ def link(source: Path, target: Path) -> None:
         raise
     except OSError:
         shutil.copyfile(source, target)
-    with target.open("rb") as copy:
-        sync_file(copy.fileno())
+    sync_path(target)

@@ -46,7 +46,7 @@ from adpsgd_node.checkpoint.manifest import (
 from adpsgd_node.checkpoint.run_file import MAX_RUN_BYTES, RUN_FILE, RunRecord, decode_run
 from adpsgd_node.errors import CheckpointError, ConfigError
 from adpsgd_node.ids import RunId
-from adpsgd_node.system.file_sync import sync_folder
+from adpsgd_node.system.file_sync import sync_folder, sync_path
 
 TEMPORARY = ".tmp-"
 TRAINER_FOLDER = ".trainer"
@@ -332,10 +332,11 @@ class Draft:
         self._files.append(file)
 
     def take(self, source: Path, name: str) -> None:
-        """Move a file that another process has written and synced into the checkpoint."""
+        """Move a file that another process has written into the checkpoint, and sync it."""
         target = self._folder / name
         source.rename(target)
-        self.add(disk.digest_of(target))
+        self.add(disk.digest_of(target))  # first, as the kernel writes the file meanwhile
+        sync_path(target)
 
     def add_extra(self, name: str, content: bytes) -> None:
         """Write a small further file, and list it in `beside.json`."""

@@ -9,6 +9,7 @@ encoding also provides `compare` and `move`, whose arithmetic is in `kernels`.
 - `modulo` sends only the lowest 4 or 8 bits of each quantized value. That gives the difference of two models that are
   close, but not the values themselves.
 - `checksum` sends no values of a chunk that is equal on both sides.
+- `near` serves agreements, and not exchanges: the receiver of its 8 bits gets the sender's rounded values.
 """
 
 from adpsgd_node.codecs.codec import ChunkCode, Codec

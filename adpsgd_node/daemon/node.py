@@ -371,6 +371,11 @@ class DaemonNode:
         samples = 0 if self.session.finish.agreed is None else self.session.finish.agreed.samples_total
         await self.run_store.finish(written_path(self.model_path), self.script, samples)
 
+    async def wait_for_finish_note(self) -> None:
+        """Wait until the end of the run is recorded, if this node has reached it."""
+        if self._finish_task is not None:
+            await asyncio.wait({self._finish_task}, timeout=NOTE_LIMIT_S)
+
     async def close_open_run(self) -> None:
         """Finish a run whose scripts have ended before its target, as the script has gone on to its next training."""
         if self._finish_task is not None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from adpsgd_node.core.algorithms.terms import TrainingTerms
+from adpsgd_node.core.exchange.encoding import CodecChoice
 from adpsgd_node.core.exchange.frame import ReconcileEnd
 from adpsgd_node.core.exchange.quarantine import QuarantineStart
 from adpsgd_node.core.joining.adoption import STARTING
@@ -384,6 +385,7 @@ class Session:
             engine=self.engine,
             throttle=context.throttle,
             tasks=context.tasks,
+            is_exact=context.config.exchange.codec is CodecChoice.FP32,
         )
         self._rounds = Rounds(of_rounds)
         self.kept_models = KeptModels(self._rounds, of_rounds, lambda: context.checkpointing.folder / SCRIPT_FOLDER)

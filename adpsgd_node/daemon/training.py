@@ -84,6 +84,8 @@ class TrainerView:
         self.data = RunData()
         self.ready = Ready()
         """The script's latest `Ready`, without `rest`: it has the options of `join` that the daemon needs."""
+        self.is_checkpoint_due = False
+        """Whether the script has the run's result, and the checkpoint of that result is still to be written."""
         self.awaiting_agreement = False
         """The trainer has made its last step and waits for other nodes; it still writes its part of a checkpoint."""
         self.own_buffers: tuple[int, ...] = ()

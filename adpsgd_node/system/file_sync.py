@@ -30,6 +30,12 @@ def sync_file(fd: int) -> bool:
     return True
 
 
+def sync_path(path: Path) -> None:
+    """Sync a file that another process has written. Raises `OSError`."""
+    with path.open("rb") as file:
+        sync_file(file.fileno())
+
+
 def sync_folder(folder: Path) -> bool:
     """Sync a folder, so that files created or renamed in it survive a power cut. Returns and raises as `sync_file`."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -40,23 +46,26 @@ def sync_folder(folder: Path) -> bool:
 
 
 @contextlib.contextmanager
-def write_atomically(path: Path, temporary: Path | None = None) -> Iterator[BinaryIO]:
+def write_atomically(path: Path, temporary: Path | None = None, *, syncs: bool = True) -> Iterator[BinaryIO]:
     """Yield a new file, and at the end sync it and rename it to `path`: even a power cut leaves all of it or nothing.
 
     temporary: its path until then, in the same folder; removed after any error. Raises `OSError`.
+    syncs: False if the file's reader will call `sync_path`.
     """
     temporary = temporary or path.with_name(f".{path.name}.{os.getpid()}")
     try:
         with temporary.open("wb") as file:
             yield file
             file.flush()
-            sync_file(file.fileno())
+            if syncs:
+                sync_file(file.fileno())
         temporary.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):  # the first error is the one to raise
             temporary.unlink(missing_ok=True)
         raise
-    sync_folder(path.parent)
+    if syncs:
+        sync_folder(path.parent)
 
 
 def can_sync(folder: Path) -> bool:

@@ -367,7 +367,7 @@ class ModelUses:
         path = self._kept.folder / AVERAGE_FILE
         try:
             steps = self._agreement.agree_on_file(
-                number, lambda: write_vector(path, self._values(weights)), rounds_left
+                number, lambda: write_vector(path, [self._values(weights)]), rounds_left
             )
             if steps:
                 fill(self._replica.exchanged, weights, self._starts, read_vector(path, self._layout.elements))

@@ -1,10 +1,12 @@
 """Encode and decode the messages with which nodes agree on a model.
 
 The chunks and the trailer of a transfer are those of a fetch (`wire.model`), with the same field numbers.
+The data of each of the model's chunks is a `ChunkMean`.
 """
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -17,6 +19,7 @@ from adpsgd_node.core.agreement.message import (
     Place,
     Report,
 )
+from adpsgd_node.errors import WireError
 from adpsgd_node.ids import NodeId, RunId, SchemaHash
 from adpsgd_node.wire import limits
 from adpsgd_node.wire.rule import (
@@ -37,6 +40,9 @@ from adpsgd_node.wire.v1 import agreement_pb2
 
 MAX_REPORT_BYTES = 4096
 """Largest report, answer or request."""
+
+_MEAN_HEADER = struct.Struct("<Iid8s")
+MEAN_HEADER_BYTES = _MEAN_HEADER.size
 
 _REPORT = form(
     Report,
@@ -68,6 +74,32 @@ class AverageRequest:
     run_id: RunId
     source: NodeId
     key: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkMean:
+    """One chunk of the mean of some nodes' models. `codecs/near.py` explains exponent, digest and payload."""
+
+    nodes: int
+    exponent: int
+    radius: float
+    """No published value of a node in the sender's subtree is farther from the decoded one; infinite: not known."""
+    digest: bytes
+    payload: bytes | memoryview
+
+
+def encode_mean(mean: ChunkMean) -> bytes:
+    return _MEAN_HEADER.pack(mean.nodes, mean.exponent, mean.radius, mean.digest) + mean.payload
+
+
+def decode_mean(data: bytes | memoryview) -> ChunkMean:
+    """Decode the data of a chunk, without a copy of the payload. Raises `WireError`."""
+    if len(data) < MEAN_HEADER_BYTES:
+        raise WireError(f"a chunk of an agreement has only {len(data)} bytes")
+    nodes, exponent, radius, digest = _MEAN_HEADER.unpack_from(data)
+    if not (nodes and radius >= 0):
+        raise WireError(f"a chunk of an agreement is the mean of {nodes} nodes, with radius {radius}")
+    return ChunkMean(nodes, exponent, radius, digest, memoryview(data)[MEAN_HEADER_BYTES:])
 
 
 @dataclass(frozen=True, slots=True)

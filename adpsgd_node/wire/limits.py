@@ -8,6 +8,9 @@ from __future__ import annotations
 MAX_CHUNK_BYTES = 16 * 1024 * 1024
 """Largest chunk of the model buffer, in bytes; also the largest payload of one frame."""
 
+MAX_FETCH_CHUNK_BYTES = MAX_CHUNK_BYTES + 64
+"""Largest data of a `FetchChunk`, which has a header in an agreement."""
+
 MAX_CHUNK_COUNT = 1 << 20
 """Most chunks one model buffer may have."""
 

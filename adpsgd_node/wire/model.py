@@ -262,7 +262,7 @@ def encode_fetch(frame: FetchFrame) -> bytes:
 def encode_fetch_chunk(index: int, crc32: int, data: bytes | memoryview) -> bytes:
     """Build the message of one chunk around `data`, copying it once."""
     source = memoryview(data)
-    assert source.nbytes <= limits.MAX_CHUNK_BYTES, f"chunk {index} has {source.nbytes} bytes"
+    assert source.nbytes <= limits.MAX_FETCH_CHUNK_BYTES, f"chunk {index} has {source.nbytes} bytes"
     crc32_field = bytes((_CRC32_TAG,)) + _CRC32.pack(crc32)
     data_header = bytes((_DATA_TAG,)) + encode_varint(source.nbytes)
     index_length = 1
@@ -303,7 +303,7 @@ def _read_chunk(message: bytes) -> FetchChunk | None:
 
 def _chunk(index: int, crc32: int, data: memoryview) -> FetchChunk:
     check.at_most(index, limits.MAX_CHUNK_COUNT - 1, "chunk index")
-    check.at_most(data.nbytes, limits.MAX_CHUNK_BYTES, "length of a chunk")
+    check.at_most(data.nbytes, limits.MAX_FETCH_CHUNK_BYTES, "length of a chunk")
     return FetchChunk(index, crc32, data)
 
 

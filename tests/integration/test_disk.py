@@ -32,9 +32,9 @@ HURRIED = """
 from adpsgd_cli.__main__ import main
 from adpsgd_node.daemon.checkpoint import checkpointing, final_model_writer
 from adpsgd_node.daemon.runtime import task
-from adpsgd_node.daemon.hosting import trainer_host
+from adpsgd_node.daemon.hosting import last_files
 checkpointing.FINISH_TIMEOUT_S = final_model_writer.WRITE_S = task.GIVE_UP_S = 0.5
-trainer_host.SAVE_S = 1.0
+last_files.SAVE_S = 1.0
 main()
 """
 """A node that has less patience with a disk than its users have."""

@@ -21,6 +21,7 @@ FAST_WITH_NODES = (
 ESSENTIAL = (
     "tests/conformance/",
     "tests/integration/test_beside_one_machine.py",
+    "tests/integration/test_last_files.py",
     "tests/integration/test_scripts_with_state.py",
     "tests/integration/test_step_cost.py",
     "tests/properties/",

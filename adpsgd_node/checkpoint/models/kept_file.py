@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -61,12 +62,13 @@ def mark_present(buffer: NDArray[np.float32]) -> None:
     buffer[buffer == 0] = -0.0
 
 
-def write_vector(path: Path, values: NDArray[np.float32], changed: bytes = b"") -> None:
-    """Replace a file. Raises `OSError`."""
+def write_vector(path: Path, parts: Sequence[NDArray[np.float32]], changed: bytes = b"") -> None:
+    """Replace a file by the vector that consists of these contiguous parts. Raises `OSError`."""
     path.parent.mkdir(parents=True, exist_ok=True)
+    header = {"descr": np.dtype(np.float32).str, "fortran_order": False, "shape": (sum(map(len, parts)),)}
     with write_atomically(path, path.with_suffix(".part")) as file:
-        np.save(file, values, allow_pickle=False)
-        file.write(changed)
+        np.lib.format.write_array_header_1_0(file, header)
+        file.writelines([*(part.data for part in parts), changed])
 
 
 def write_changed(path: Path, changed: bytes) -> None:

@@ -4,6 +4,9 @@ Files have temporary names until all are complete and synced. The index comes la
 files of the earlier model removed. If the earlier index names files that the new model needs, the new files first get
 other names, and an index of their own: no index ever names a mixture of two models.
 
+A script does not wait for the disk if its model replaces none. The daemon then calls `sync_model`, before it records
+that the run is finished. A start after a power cut in between sets a damaged file aside (`damaged_models`).
+
 `ModelDraft` does this for any tensors. `WholeModel` uses it to write the whole model without torch: the same file, byte
 for byte, as the trainer writes at the end of a run. The exchanged tensors come from a model buffer or a checkpoint as
 fp32, in pieces and in any order, and each is converted to its own dtype. The frozen and constant tensors come from the
@@ -32,16 +35,18 @@ from adpsgd_node.checkpoint.models.model_checksum import NO_CHECKSUM, checksum_o
 from adpsgd_node.checkpoint.models.stored_model import (
     SET_KEY,
     ShardIndex,
+    files_of,
     index_path,
     read_index,
     shard_names,
     shard_pattern,
     split,
+    written_path,
 )
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.model_buffer import Layout
 from adpsgd_node.model_buffer.base import Vector
-from adpsgd_node.system.file_sync import UNSUPPORTED, sync_file, sync_folder
+from adpsgd_node.system.file_sync import UNSUPPORTED, sync_file, sync_folder, sync_path
 
 INFIX_BYTES = 8
 """Random bytes in names that no earlier model can have."""
@@ -60,7 +65,7 @@ class ModelDraft:
         self, path: Path, entries: Sequence[StoredEntry], metadata: Mapping[str, str], max_shard_bytes: int = 0
     ) -> None:
         """max_shard_bytes: as for `split`."""
-        self._path = path
+        self._path, self._syncs = path, True
         self._entries = entries
         self._shards = split(entries, max_shard_bytes)
         self._token = secrets.token_hex(INFIX_BYTES)
@@ -122,24 +127,26 @@ class ModelDraft:
                 at, rest = at + len(piece), rest[len(piece) :]
         next(filled, None)  # lets their source end, which may hold a buffer that other threads wait for
 
-    def commit(self) -> Path:
+    def commit(self, *, is_synced_later: bool = False) -> Path:
         """Give each file its checksum, sync the files, and put them in the place of an earlier model.
 
         Returns the path of the single file or of the index. Raises `OSError`.
+
+        is_synced_later: whether `sync_model` follows. Files that replace a model are synced at once all the same.
         """
+        self._syncs = not is_synced_later or written_path(self._path) is not None
         for number in range(len(self._files)):
             file = self._file(number)
             file.seek(len(self._header(number, NO_CHECKSUM)))
             checksum = checksum_of(file)  # read back, as the tensors were written in any order
             file.seek(0)
             file.write(self._header(number, checksum))
-            file.flush()
-            sync_file(file.fileno())
+            self._sync(file)
         self._close()
         if len(self._files) > 1:
             return self._commit_shards()
         self._files[0].replace(self._path)
-        sync_folder(self._path.parent)
+        self._sync_folder()
         self._files = []
         _remove_index(self._path)
         _remove_shards(self._path, keep=())
@@ -161,7 +168,7 @@ class ModelDraft:
         first = names if free else shard_names(self._path, len(self._files), self._token)
         for number, name in enumerate(first):
             self._files[number] = self._files[number].replace(self._path.with_name(name))
-        sync_folder(self._path.parent)
+        self._sync_folder()
         self._write_index(first)
         self._path.unlink(missing_ok=True)  # else it would be taken for the model
         _remove_shards(self._path, keep=first)
@@ -177,7 +184,7 @@ class ModelDraft:
             link = self._temporary(new)
             os.link(self._path.with_name(old), link)
             link.replace(self._path.with_name(new))
-        sync_folder(self._path.parent)
+        self._sync_folder()
         self._write_index(names)
         _remove_shards(self._path, keep=names)
 
@@ -189,15 +196,23 @@ class ModelDraft:
         try:
             with temporary.open("wb") as file:
                 file.write(ShardIndex(self._metadata, files).encode(sum(each.size_bytes for each in self._entries)))
-                file.flush()
-                sync_file(file.fileno())
+                self._sync(file)
             self._files = []  # now the index names them
             temporary.replace(path)
         except BaseException:
             with contextlib.suppress(OSError):  # the first error is the one to raise
                 temporary.unlink(missing_ok=True)
             raise
-        sync_folder(path.parent)
+        self._sync_folder()
+
+    def _sync(self, file: IO[bytes]) -> None:
+        file.flush()
+        if self._syncs:
+            sync_file(file.fileno())
+
+    def _sync_folder(self) -> None:
+        if self._syncs:
+            sync_folder(self._path.parent)
 
     def _header(self, number: int, checksum: str) -> bytes:
         """Return the header of a file, whose length does not depend on the checksum."""
@@ -229,16 +244,18 @@ def write_tensors(
     parts: Iterable[memoryview],
     metadata: Mapping[str, str],
     max_shard_bytes: int = 0,
+    *,
+    is_synced_later: bool = False,
 ) -> Path:
     """Write a model from the bytes of its tensors, in the order of `entries`; return the path to open.
 
-    Raises `TrainerError` naming the path; an earlier model there is then unchanged.
+    Raises `TrainerError` naming the path; an earlier model there is then unchanged. See `ModelDraft.commit`.
     """
     try:
         draft = ModelDraft(path, entries, metadata, max_shard_bytes)
         try:
             draft.write_all(parts)
-            return draft.commit()
+            return draft.commit(is_synced_later=is_synced_later)
         except BaseException:
             draft.abandon()
             raise
@@ -246,6 +263,21 @@ def write_tensors(
         raise TrainerError(
             f"cannot write the model to {path}: {error.strerror or error}; choose another folder with --output"
         ) from error
+
+
+def sync_model(path: Path) -> None:
+    """Sync the files of a model, given the path to open. Raises `OSError`.
+
+    Files that are gone are no error: the script may have put a save of its own in their place.
+    """
+    files = [path]
+    with contextlib.suppress(TrainerError):
+        files = [*files_of(path), path]
+    for file in dict.fromkeys(files):
+        with contextlib.suppress(FileNotFoundError):
+            sync_path(file)
+    with contextlib.suppress(FileNotFoundError):
+        sync_folder(path.parent)
 
 
 def _remove_leftovers(path: Path) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from adpsgd_node.core.agreement.coordinator import Coordinator
-from adpsgd_node.core.agreement.message import CALL_S, HOLD_S, Place, Report
+from adpsgd_node.core.agreement.message import CALL_S, FINAL_ROUND, HOLD_S, Place, Report
 from adpsgd_node.core.agreement.participant import (
     Answered,
     Arrived,
@@ -27,6 +27,7 @@ from adpsgd_node.core.agreement.participant import (
 )
 from adpsgd_node.core.membership.member import HOLDING, Member, MemberState
 from adpsgd_node.core.relay import call_address
+from adpsgd_node.daemon.agreement.chunk_codes import ChunkCodes
 from adpsgd_node.daemon.agreement.tree_average import TreeAverage
 from adpsgd_node.daemon.exchange.exchange_io import ExchangeIO
 from adpsgd_node.daemon.exchange.throttle import Throttle
@@ -70,6 +71,8 @@ class RoundsContext:
     engine: ExchangeIO
     throttle: Throttle
     tasks: Tasks
+    is_exact: bool = False
+    """Whether the user has asked for fp32 on the wire."""
 
 
 class Rounds:
@@ -86,6 +89,7 @@ class Rounds:
         self._averaging: asyncio.Task[None] | None = None
         self._conclusion: Conclude | None = None
         self._given: Vector | None = None
+        self._is_final = False
         self._changed_tensors = b""
         self._changed = Watch()
         self._log = EventLog("agreement")
@@ -118,10 +122,17 @@ class Rounds:
         given: a vector to average in place of the model. changed: this node's changed tensors that are not averaged.
         """
         self._conclusion, self._given, self._changed_tensors = None, given, changed
+        self._is_final = arrived.round == FINAL_ROUND
         self._participant.post(arrived)
         await self._changed.until(lambda: self._conclusion is not None)
         assert self._conclusion is not None, "just awaited"
         return self._conclusion
+
+    def codes(self, *, is_given: bool = False, is_final: bool = False) -> ChunkCodes:
+        """Return how this node would send its model. Exchanges tell nothing of the distances of a given vector."""
+        averager = self._context.engine.averager
+        assert averager is not None, "a script has arrived"
+        return ChunkCodes(averager, is_exact=self._context.is_exact or is_given, is_final=is_final)
 
     def forget(self) -> None:
         """Free the memory of the last mean, once the children have it, too."""
@@ -199,14 +210,13 @@ class Rounds:
 
     async def _average(self, average: Average) -> None:
         engine, place = self._context.engine, average.place
-        assert engine.model_buffer is not None, "a script has arrived"
         assert engine.averager is not None, "a script has arrived"
         try:
             transfer = TreeAverage(
                 place,
                 average.until,
-                engine.model_buffer,
                 engine.averager,
+                self.codes(is_given=self._given is not None, is_final=self._is_final),
                 self._context.throttle,
                 self._given,
                 self._changed_tensors,

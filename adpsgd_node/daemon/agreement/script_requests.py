@@ -37,7 +37,6 @@ from adpsgd_node.daemon.runtime.task import Tasks, in_thread
 from adpsgd_node.errors import CheckpointError
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.agreement_table import AgreementTable, Refusal, Stage
-from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.telemetry.log import EventLog
 from adpsgd_node.telemetry.metrics import Metrics
 
@@ -140,9 +139,9 @@ class ScriptRequests:
         path, is_average = self._average_file(model_buffer), is_of_average(model_buffer.header.agreement.round)
         try:
             if is_average:
-                await in_thread(lambda: write_vector(path, transfer.mean))
+                await in_thread(lambda: write_vector(path, transfer.mean()))
             elif (buffers := transfer.buffers()).size:
-                await in_thread(lambda: write_vector(path.with_name(BUFFERS_FILE), buffers))
+                await in_thread(lambda: write_vector(path.with_name(BUFFERS_FILE), [buffers]))
             if not is_average:
                 await in_thread(lambda: write_changed(path.with_name(CHANGED_FILE), transfer.changed_tensors or b""))
         except OSError:  # checkpoints report a full disk
@@ -155,14 +154,17 @@ class ScriptRequests:
     def _estimate(self, model_buffer: ModelBuffer) -> None:
         context, table, members = self._context, model_buffer.header.agreement, self._rounds.members
         elements, copies = model_buffer.layout.elements, most_copies_sent(len(members))
+        model_bytes = self._rounds.codes(is_given=is_of_average(table.round)).expected_bytes
         table.refusal = Refusal.NONE
         if len(members) < 2 or not context.may_share_model():
             table.refusal = Refusal.NOT_NOW
-        elif not context.frequency.reserve_for_agreements(ELEMENT_BYTES * copies, elements, table.interval_steps):
+        elif not context.frequency.reserve_for_agreements(
+            copies * model_bytes / elements, elements, table.interval_steps
+        ):
             table.refusal = Refusal.BYTES
         # The fastest peer shows what this node's own link can do. A peer on a slow link stays out by itself.
         bytes_per_s = max(map(context.engine.bytes_per_s, members), default=0.0)
-        table.link_s = ELEMENT_BYTES * copies * elements / bytes_per_s if bytes_per_s else 0.0
+        table.link_s = copies * model_bytes / bytes_per_s if bytes_per_s else 0.0
 
     async def _average(self, model_buffer: ModelBuffer, table: AgreementTable) -> None:
         loop = asyncio.get_running_loop()
@@ -187,8 +189,8 @@ class ScriptRequests:
         table.key, table.nodes, table.steps = place.key, place.nodes, place.steps
         table.saved_differently = place.saved_differently.encode()
         sent_bytes = 0 if transfer is None else transfer.sent_bytes
-        if concluded.outcome is Outcome.AGREED:  # children may still be getting theirs
-            sent_bytes = ELEMENT_BYTES * model_buffer.layout.elements * (len(place.children) + bool(place.parent))
+        if concluded.outcome is Outcome.AGREED and transfer is not None:  # children may still be getting theirs
+            sent_bytes = transfer.total_bytes
         else:
             self._rounds.forget()
         self._context.frequency.sent_for_agreement(sent_bytes)

@@ -140,6 +140,8 @@ class CheckpointWriter:
         """Model buffer and number of the trainer's state that waits for the next checkpoint."""
         self._held_step = 0
         """The step of that state; 0: not known."""
+        self._held_is_final = False
+        """Whether that state was asked for after the last step of the present script."""
         self._asked: tuple[ModelBuffer, int] | None = None
         """Model buffer and number of the last request to the trainer, until its state is found."""
         self._frozen: dict[str, StoredFile] = {}
@@ -209,6 +211,8 @@ class CheckpointWriter:
         under_way = None if self._is_request_done(model_buffer) else self._asked
         if under_way is None:
             await self._find_state(model_buffer)
+        if self._holds_final_state(model_buffer):
+            return ""
         if not self._can_save_state():
             return SCRIPT_GONE if model_buffer.header.step else NO_SCRIPT
         header, number = model_buffer.header, model_buffer.header.save_state + 1
@@ -279,6 +283,8 @@ class CheckpointWriter:
         header, idle = model_buffer.header, self._is_request_done(model_buffer)
         if idle:
             await self._find_state(model_buffer)
+        if self._holds_final_state(model_buffer):
+            return ""
         if not self._can_save_state():
             return NO_SCRIPT
         if header.trainer_state not in (TrainerState.STEPPING, TrainerState.SETTLING):
@@ -368,6 +374,16 @@ class CheckpointWriter:
         rest = self._context.training.frozen
         return () if rest is None else rest.files
 
+    async def ask_final(self, wait: TrainerWait) -> None:
+        """Ask a trainer that has made its last step for its state, unless that waits for a checkpoint already."""
+        is_written = not await self.ask_trainer(wait)
+        model_buffer = self._context.training.model_buffer
+        self._held_is_final = is_written and model_buffer is not None and self._held_step == model_buffer.header.step
+
+    def _holds_final_state(self, model_buffer: ModelBuffer) -> bool:
+        is_held = self._held_is_final and self._held is not None and self._held[0] is model_buffer
+        return is_held and self._context.training.awaiting_agreement and self._held_step == model_buffer.header.step
+
     def _can_save_state(self) -> bool:
         """Return whether a trainer can write its state: it makes steps, or waits for other nodes at the end."""
         return self._context.attached() or self._context.training.awaiting_agreement
@@ -385,6 +401,7 @@ class CheckpointWriter:
         asked, self._asked = self._asked, None
         if asked is not None and asked[0] is model_buffer:
             self._held, self._held_step = asked, header.state_step if header.state_taken == asked[1] else 0
+            self._held_is_final = False
             rest = await in_thread(partial(_read_rest, self._store.trainer_folder / LOCAL_FILE.format(asked[1])))
             self._context.training.frozen = rest or self._context.training.frozen
 

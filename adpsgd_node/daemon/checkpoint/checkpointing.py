@@ -55,8 +55,8 @@ TRAINER_TIMEOUT_PART = 0.5
 FINISH_TIMEOUT_S = 60.0
 FINISH_BYTES_PER_S = 10e6
 COPIES = 3
-"""Size of a checkpoint as a multiple of the model's: the model itself, and Adam's two moments. The script waits for the
-checkpoint of a finished run, which may take `FINISH_TIMEOUT_S` plus this size at `FINISH_BYTES_PER_S`."""
+"""Size of a checkpoint as a multiple of the model's: the model itself, and Adam's two moments. The checkpoint of a
+finished run may take `FINISH_TIMEOUT_S` plus this size at `FINISH_BYTES_PER_S`."""
 
 _ADVICE = {
     errno.ENOSPC: "free some space on the disk (older checkpoints are kept)",
@@ -213,14 +213,26 @@ class Checkpointing:
         trainer_timeout_s = min(TRAINER_TIMEOUT_S, timeout_s * TRAINER_TIMEOUT_PART)
         return (await self._save(reason, timeout_s, trainer_timeout_s, absent, firm=True)).path
 
+    async def ask_final_state(self) -> None:
+        """Let a script that has made its last step write its state, which then waits for `keep_finished`."""
+        timeout_s = self._finish_timeout_s()
+        with contextlib.suppress(OSError, CheckpointError):  # also a timeout; `keep_finished` logs what is missing
+            async with asyncio.timeout(timeout_s) as limit, self._busy:
+                check_disk_answers()
+                await self._recreate_folder()
+                stall_s = timeout_s * TRAINER_TIMEOUT_PART
+                await self._writer.ask_final(TrainerWait(stall_s, on_wait=lambda at: limit.reschedule(at + stall_s)))
+
+    def _finish_timeout_s(self) -> float:
+        return FINISH_TIMEOUT_S + _size_bytes(self._context.training.model_buffer) / FINISH_BYTES_PER_S
+
     async def keep_finished(self, *, early: bool = False) -> None:
         """Write a checkpoint of the finished run, to resume from. A failure is only logged.
 
         early: the scripts have ended before the run's target. The checkpoint then must not give "finish" as its reason,
         from which a starting node concludes that the run is finished.
         """
-        model_buffer = self._context.training.model_buffer
-        timeout_s = FINISH_TIMEOUT_S + _size_bytes(model_buffer) / FINISH_BYTES_PER_S
+        timeout_s = self._finish_timeout_s()
         with contextlib.suppress(CheckpointError):  # `_save` has logged why
             await self._save("early exit" if early else "finish", timeout_s, timeout_s * TRAINER_TIMEOUT_PART)
 
@@ -345,6 +357,8 @@ class Checkpointing:
         """Return whether the run has made progress since the last checkpoint, and its model may be saved."""
         context = self._context
         if not context.training.has_model or context.why_unusable() or context.training.result is not None:
+            return False
+        if context.training.is_checkpoint_due:  # that checkpoint needs the script's last state
             return False
         totals = context.progress().totals()
         return self._saved_totals != (totals.steps, totals.samples)

@@ -76,10 +76,10 @@ class FinalConsensus:
         self._log = EventLog("finish")
         self._once = OncePer(TOLD_AGAIN_S)
 
-    async def conclude(self, model_buffer: ModelBuffer, keep: Callable[[bool], Awaitable[str]]) -> Agreed:
-        """Wait until the run's models agree, save a checkpoint of the result, and return it. Raises `PoisonedError`.
+    async def conclude(self, model_buffer: ModelBuffer, choose: Callable[[bool], Awaitable[str]]) -> Agreed:
+        """Wait until the run's models agree, and return the result. Raises `PoisonedError`.
 
-        keep: saves it, given whether the models agree. Returns the file of the run's best model, if that is to be used
+        choose: is told whether the models agree. Returns the file of the run's best model, if that is to be used
         instead, or an empty text.
         """
         agreed = await self._wait_for_agreement(model_buffer)
@@ -87,7 +87,7 @@ class FinalConsensus:
         best = unfetched = ""
         if not self._is_aborted():
             try:
-                best = await self._unless_aborted(partial(keep, agreed))
+                best = await self._unless_aborted(partial(choose, agreed))
             except DisagreementError as error:
                 unfetched = str(error)
         if poisoned := self._poison():

@@ -141,6 +141,8 @@ class KeptResult:
             node.fail(error)
             return
         self._peer_digests = {member.compared for member in node.session.membership.swim.members()}
+        if not node.leaving:
+            await node.checkpointing.keep_finished(early=node.run_store.ended_early)
         if not (agreed.apart or node.leaving):
             await node.session.kept_models.copy_all(result.layout)  # the peers stay until this node has finished
             writer = node.checkpointing.final_model_writer
@@ -240,7 +242,6 @@ class KeptResult:
             )
         if not (self._written or node.leaving):
             self._warn_of_uncompared()
-            await node.checkpointing.keep_finished(early=node.run_store.ended_early)  # with the optimizer's state
         return replace(agreed, written=self._written)
 
     async def give_back(self, model_buffer: ModelBuffer) -> None:

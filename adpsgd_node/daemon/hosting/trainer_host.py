@@ -24,6 +24,7 @@ from adpsgd_node.daemon.hosting.agreeing import agree
 from adpsgd_node.daemon.hosting.code_check import check_code, defining_peer
 from adpsgd_node.daemon.hosting.data_check import DataCheck
 from adpsgd_node.daemon.hosting.kept_result import KeptResult
+from adpsgd_node.daemon.hosting.last_files import LastFiles
 from adpsgd_node.daemon.hosting.quiet_steps import QuietSteps
 from adpsgd_node.daemon.hosting.reference import ReferenceBatch
 from adpsgd_node.daemon.joining.adopt import Origin, restore_counters
@@ -36,17 +37,14 @@ from adpsgd_node.daemon.script.trainer_link import LinkHost, TrainerLink
 from adpsgd_node.daemon.training import tensor_groups
 from adpsgd_node.errors import (
     AdpsgdError,
-    CheckpointError,
     ConfigError,
     DataMismatchError,
-    DisagreementError,
     PoisonedError,
     SchemaMismatchError,
     TrainerError,
 )
 from adpsgd_node.model_buffer import ModelBuffer
 from adpsgd_node.model_buffer.header import Command, TrainerState
-from adpsgd_node.model_buffer.layout import ELEMENT_BYTES
 from adpsgd_node.resume.files.written_files import SCRIPT_FOLDER
 from adpsgd_node.settings.address import split_address
 from adpsgd_node.settings.setting import choice
@@ -63,14 +61,10 @@ from adpsgd_node.wire.trainer import (
     FinalConsensus,
     Go,
     Ready,
-    Saved,
 )
 
 SCRIPT_END_S = 30.0
 """How long a script may take to end after an error was sent to it: it may have something to save."""
-SAVE_S = 3600.0
-SAVE_BYTES_PER_S = 10e6
-"""How long a script may take to write the final model: `SAVE_S`, plus the time of a disk with this speed."""
 LOG_AGAIN_S = 30.0
 """Shortest time between two equal log lines about a loss that is not finite."""
 NOT_FINITE = "the model parameters are NaN or infinite"
@@ -82,6 +76,7 @@ class TrainerHost:
     def __init__(self, node: DaemonNode) -> None:
         self._node = node
         self.kept_result = KeptResult(node)
+        self.last_files = LastFiles(node)
         self.experiment = Experiment(node.config, node.first_checkpoints or node.checkpointing.folder)
         self._data_check = DataCheck(node)
         self._attached: Attach | None = None
@@ -111,7 +106,7 @@ class TrainerHost:
             prepare=self._prepare,
             stepped=self._stepped,
             training_ended=self._training_ended,
-            saved=self._saved,
+            saved=self.last_files.saved,
             trainer_ended=self._trainer_ended,
             release_if_detached=self._release_if_detached,
             data_read=lambda read: self._data_check.data_read(read.sums),
@@ -610,8 +605,9 @@ class TrainerHost:
             await link.failed(error)
             return
         if agreed is not None:
+            await self.last_files.before_result(agreed)
             await link.send(agreed)
-            await self._wait_until_saved(agreed, model_buffer)
+            await self.last_files.wait_for_script(agreed, model_buffer)
 
     async def _agree(self, model_buffer: ModelBuffer) -> Agreed | None:
         """Check the model of a script that has made its last step, and agree on the result. None: it is not finite."""
@@ -629,6 +625,7 @@ class TrainerHost:
             "of all nodes agree",
             step=node.training.progress()[0],
         )
+        self.last_files.ask_ahead()
         return await agree(node, model_buffer)
 
     def _end_run(self, asked: EndRun) -> None:
@@ -648,55 +645,12 @@ class TrainerHost:
         run, span = self._node.run, EpochSpan(had.first, had.end, self._node.session.identity.name)
         run.note(replace(run.state, had=longest_of(run.state.had, [span])))
 
-    async def _wait_until_saved(self, agreed: Agreed, model_buffer: ModelBuffer) -> None:
-        """Wait until the script has written the final model; after too long, take the model over and end this node."""
-        node, path = self._node, self._node.model_path
-        limit_s = SAVE_S + ELEMENT_BYTES * model_buffer.layout.elements / SAVE_BYTES_PER_S
-        if not await node.watch.until(lambda: not node.training.awaiting_agreement, limit_s):
-            why = f"the script did not finish writing the file within {limit_s:.0f} s"
-            node.checkpointing.final_model_writer.take_over(path, agreed, why)
-            node.fail(
-                CheckpointError(
-                    f"{path} is incomplete and cannot be used, because its disk does not answer: {why}. The log above "
-                    "says where this node has written the complete model instead"
-                )
-            )
-
     def _end_script_with_error(self) -> None:
         """End the script with an error; once restarted, it starts from a peer's model."""
         node = self._node
         if node.link is not None:
             error = poisoned_error(node.training.poison, node.training.diverged_gain)
             node.tasks.start("tell the trainer", node.link.failed(error))
-
-    def _saved(self, saved: Saved) -> None:
-        """Handle that the script has written the final model, or could not."""
-        if saved.failure:
-            self._write_unsaved_model(saved.path, saved.failure)
-            return
-        self._log.info("the script has written the run's final model", path=saved.path)
-        self._node.checkpointing.final_model_writer.release()
-        self._conclude(saved.path)
-
-    def _write_unsaved_model(self, path: str, failure: str) -> None:
-        """Write the final model here, as the script cannot."""
-        agreed = self._node.session.finish.agreed
-        assert agreed is not None, "a trainer writes the model only after `Agreed`"
-        keeper = self._node.checkpointing.final_model_writer
-        keeper.take_over(Path(path), agreed, failure)
-        self._node.tasks.start("write the model", keeper.write())
-        self._conclude()
-
-    def _conclude(self, path: str = "") -> None:
-        """End the final consensus. path: the model file that the script has written; empty if there is none."""
-        self._node.training.awaiting_agreement = False
-        agreed = self._node.session.finish.agreed
-        if agreed is not None and agreed.apart:  # the script raises this error too: the node ends after the script
-            usable = f". This node's own trained model is in {path}, and can be used" if path else ""
-            self._node.script_end_error = DisagreementError(agreed.apart + usable)
-        else:
-            self._node.enter(Phase.FINISHED)
-        self._node.watch.notify()  # a leaving node waits for this
 
     def _drop_model(self) -> None:
         """Drop a model that is not finite: the next script starts from a peer's model."""
@@ -718,6 +672,7 @@ class TrainerHost:
         node.session.script_requests.script_ended(node.training.model_buffer)
         node.session.samples.script_ended()
         node.training.script_ended()
+        self.last_files.script_ended()
         if link is node.link:
             node.link = None
         node.metrics.trainer_exited()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from adpsgd_node.checkpoint.folders.run_folder import RunFolder
+from adpsgd_node.core.ending.leaving import CHECKPOINT
 from adpsgd_node.core.membership.member import Phase
 from adpsgd_node.daemon.config.settings import NodeConfig
 from adpsgd_node.daemon.control.node_files import SCRIPT_ENDED_FIRST
@@ -66,11 +67,19 @@ class Conclusion:
     async def run(self) -> int:
         """Complete the run after its end, or leave it. Returns the exit code. Raises what ended this node."""
         trainings = self._trainings
+        await self._wait_for_last_files()
         self.training = trainings.concluding if self._stop.asked else trainings.present
         try:
             return await self._conclude()
         finally:
             await trainings.show_last_model()
+
+    async def _wait_for_last_files(self) -> None:
+        """Wait for the files of a training that has just ended. A stop gives them the time of its checkpoint."""
+        stop, files, watch = self._stop, self._trainings.present.host.last_files, self._trainings.present.node.watch
+        await watch.until(lambda: not files.are_under_way or stop.asked or self._has_defect())
+        if stop.asked:
+            await watch.until(lambda: not files.are_under_way or stop.hurried, CHECKPOINT * stop.left_s())
 
     async def _conclude(self) -> int:
         node, ended = self._node, self._runner.exit

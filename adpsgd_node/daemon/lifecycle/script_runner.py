@@ -109,6 +109,11 @@ class ScriptRunner:
     def _monitoring(self) -> Monitoring:
         return self._trainings.present.monitoring
 
+    @property
+    def _has_result(self) -> bool:
+        """Whether the script has got the run's model in its first training."""
+        return self._node.phase is Phase.FINISHED or self._trainings.first.host.last_files.are_under_way
+
     def supervise(self, command: tuple[str, ...], output: NamedSink, *, for_people: bool) -> None:
         """Start the script under a supervisor.
 
@@ -243,7 +248,7 @@ class ScriptRunner:
             if event.succeeded and not self._must_end():  # a script that is told to stop may exit with 0, too
                 for training in self._trainings.all_open:
                     training.node.script_ended_well()
-            elif self._node.phase is Phase.FINISHED and not self._node.run_store.ended_early:
+            elif self._has_result and not self._node.run_store.ended_early:
                 self._environment[REPEATED_VARIABLE] = "1"
         self._monitoring.report.evidence_collector.script_changed(event, asyncio.get_running_loop().time())
         match event:
@@ -307,6 +312,7 @@ class ScriptRunner:
                     "another process of this script has joined already: let only one of its processes train"
                 )
             await earlier.watch.until(lambda: earlier.link is None or not earlier.link.has_trainer)
+        await earlier.watch.until(lambda: not self._trainings.present.host.last_files.are_under_way)
         if earlier.link is link:
             earlier.link = None
         training = await self._trainings.begin(frame)

@@ -147,9 +147,9 @@ class KeptModels:
             return
         kept = set(self._models.copy())
         try:
-            for model, values in self._unwritten.copy().items():
+            for model, (values, changed) in self._unwritten.copy().items():
                 self._unwritten.pop(model, None)
-                write_vector(self.folder / name_of(model), *values)
+                write_vector(self.folder / name_of(model), [values], changed)
                 kept.add(model)
             with write_atomically(self.folder / RECORD_FILE) as file:
                 file.write(record.encode())

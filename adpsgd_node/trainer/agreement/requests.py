@@ -97,7 +97,7 @@ class Requests:
         publish: returns once the model buffer has the script's present model.
         """
         table = self._table
-        self._began, self._others_s = time.monotonic(), None
+        self._began, self._others_s, table.round = time.monotonic(), None, number
         if (allowance := self._allowance(rounds_left)) is None:
             return None
         publish()
@@ -105,7 +105,7 @@ class Requests:
         if limit_s <= 0:
             self._others_s = 0.0
             return None
-        table.round, table.saved, table.limit_s = number, saved, limit_s
+        table.saved, table.limit_s = saved, limit_s
         table.patience_s, table.transfer_s = min(allowance.patience_s, limit_s), allowance.transfer_s
         if not self._ask(Stage.AVERAGE, (1 + LATE_PART) * limit_s) or table.outcome == Outcome.MISSED:
             return None

@@ -12,6 +12,7 @@ in torch 2.4, and cannot write the checksums of that data. So this module writes
 from __future__ import annotations
 
 import io
+import math
 import pickle
 import struct
 import sys
@@ -49,19 +50,20 @@ def storage_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return whole
 
 
-def write_state(file: BinaryIO, state: Any, late: Sequence[torch.Tensor], read: Read) -> None:
+def write_state(file: BinaryIO, state: Any, late: Sequence[torch.Tensor], read: Read, *, syncs: bool = True) -> None:
     """Write a state to a file, with all its tensors as tensors on the CPU. Only `read` may call a device.
 
     Raises `OSError`, `RuntimeError`, or what `read` raises.
 
     late: the `storage_bytes` of all tensors of the state that are not in host memory. None of them is empty.
+    syncs: whether to sync the file after each `SYNC_BYTES`.
     """
     pickled = io.BytesIO()
     pickler = _Pickler(pickled)
     pickler.dump(state)
     sources = {_identity(one.untyped_storage()): one for one in late}
     far = [(number, sources[key]) for number, one in enumerate(pickler.storages) if (key := _identity(one)) in sources]
-    output = _Output(file)
+    output = _Output(file, SYNC_BYTES if syncs else math.inf)
     with zipfile.ZipFile(output, "w") as archive:  # type: ignore[call-overload]
 
         def add(name: str, content: Iterable[bytes | memoryview]) -> None:
@@ -113,14 +115,14 @@ class _Pickler(pickle.Pickler):
 class _Output:
     """A file without `seek`, so that `zipfile` only appends; some network file systems allow nothing else."""
 
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
+    def __init__(self, file: BinaryIO, sync_bytes: float) -> None:
+        self._file, self._sync_bytes = file, sync_bytes
         self._written = self._synced = 0
 
     def write(self, data: bytes | memoryview) -> int:
         count = self._file.write(data)
         self._written += count
-        if self._written - self._synced >= SYNC_BYTES:
+        if self._written - self._synced >= self._sync_bytes:
             self._synced = self._written
             self.flush()
             sync_file(self._file.fileno())

@@ -9,6 +9,9 @@ Schedulers and similar objects of the script change after the optimizer's step. 
 once the training loop has finished with the step: when the script next checks whether to stop, or logs, and at the
 latest before the next step.
 
+After the last step, the state needs no copy. The script gets the run's model only once the file is written, so it
+leaves the wait for the disk to the daemon.
+
 When the node leaves, no step may follow the last saved state. The script's thread then writes the state itself, without
 a copy, and waits until it is told to stop. If the step or evaluation under way would end too late for that, a signal
 makes the script save in the middle of it (`UrgentSave`).
@@ -237,7 +240,7 @@ class StateSaver:
             self._report_saved(number)
             return
         late: list[torch.Tensor] = []
-        state, rest = self._capture(late)
+        state, rest = self._capture(late, lent=self._header.trainer_state is TrainerState.SETTLING)
         if late:
             self._copied.clear()
         # Not a daemon thread: a script that ends meanwhile waits for the file.
@@ -301,10 +304,10 @@ class StateSaver:
 
     def _write_state(self, folder: Path, number: int, state: dict[str, Any], late: Sequence[torch.Tensor]) -> None:
         """Write the state for request `number` to its file, or the reason if that fails."""
-        path = folder / STATE_FILE.format(number)
+        path, syncs = folder / STATE_FILE.format(number), self._header.trainer_state is not TrainerState.SETTLING
         try:
-            with write_atomically(path, path.with_name(f".{path.name}.tmp")) as file:
-                write_state(file, state, late, self._read)
+            with write_atomically(path, path.with_name(f".{path.name}.tmp"), syncs=syncs) as file:
+                write_state(file, state, late, self._read, syncs=syncs)
         except OSError as error:
             _write_error(folder, number, f"the optimizer state could not be written: {error}")
         except (RuntimeError, MemoryError) as error:  # torch reports errors of a device as RuntimeError

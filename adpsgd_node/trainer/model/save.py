@@ -34,7 +34,7 @@ from adpsgd_node.core.joining.precision import rounded_alike
 from adpsgd_node.errors import TrainerError
 from adpsgd_node.ids import RunId
 from adpsgd_node.model_buffer import StagedModelBuffer
-from adpsgd_node.system.file_sync import sync_file
+from adpsgd_node.system.file_sync import sync_path
 from adpsgd_node.system.utf8 import utf8_path
 from adpsgd_node.trainer.device.reader import host_parts
 from adpsgd_node.trainer.model.frozen_saver import entries_of
@@ -53,12 +53,15 @@ def is_model_of(folder: Path, path: Path | None) -> bool:
     return path in (folder / MODEL_FILE, index_path(folder / MODEL_FILE))
 
 
-def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], max_shard_bytes: int = 0) -> Path:
+def write_state_dict(
+    path: Path, model: nn.Module, metadata: Mapping[str, str], max_shard_bytes: int = 0, *, is_final: bool = False
+) -> Path:
     """Write the tensors of a model's `state_dict`, tied ones once. Raises `TrainerError`.
 
     Returns the path to open: that of the file, or of the index if there are several files.
 
     max_shard_bytes: largest size of one file, without its header; 0 means a single file.
+    is_final: whether this is the run's model, which the daemon syncs.
     """
     state = StateTensors(model)
     tensors, aliases = state.distinct()
@@ -74,7 +77,7 @@ def write_state_dict(path: Path, model: nn.Module, metadata: Mapping[str, str], 
             aliases = {other: first for other, first in aliases.items() if first != name}
     parts = (part for tensor in tensors.values() for part in host_parts(tensor))
     metadata = {**state.metadata(), **metadata, "aliases": json.dumps(aliases)}
-    return write_tensors(path, entries_of(tensors), parts, metadata, max_shard_bytes)
+    return write_tensors(path, entries_of(tensors), parts, metadata, max_shard_bytes, is_synced_later=is_final)
 
 
 def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agreed) -> Path:
@@ -82,7 +85,8 @@ def save_model(folder: Path, model: nn.Module, attached: Attached, agreed: Agree
 
     An existing model that was trained on more samples is kept; the new model then gets another name, with a warning.
     """
-    return write_state_dict(_path(folder, agreed), model, _metadata(attached, agreed), attached.max_shard_bytes)
+    path, metadata = _path(folder, agreed), _metadata(attached, agreed)
+    return write_state_dict(path, model, metadata, attached.max_shard_bytes, is_final=True)
 
 
 def save_model_buffer(
@@ -150,8 +154,7 @@ def write_pretrained_files(model: nn.Module, folder: Path) -> None:
             for path in sorted(Path(aside).iterdir()):
                 # PEFT also writes a model card, which must not replace the README of a project.
                 if path.name != MODEL_FILE and not (path.name == "README.md" and (folder / path.name).exists()):
-                    with path.open("rb") as file:
-                        sync_file(file.fileno())  # or else a power cut may leave the file empty
+                    sync_path(path)  # or else a power cut may leave the file empty
                     path.replace(folder / path.name)
     except Exception as error:  # a model's own method may raise anything
         warn(

@@ -129,6 +129,14 @@ STATE = {
         Cause.ROW_TABLE,
         {"setup": "noted = torch.zeros(400, 3)", "after": "noted[rows] = hidden.data"},
     ),
+    "a tensor by row in a loop that fetches several batches at once": (
+        Cause.ROW_TABLE,
+        {
+            "setup": "noted = torch.zeros(400, 3)",
+            "read": "(rows for group in zip(*[iter(loader)] * 4) for rows in group)",
+            "after": "noted[rows] = hidden.data",
+        },
+    ),
     "an array by epoch and row": (
         Cause.ROW_TABLE,
         {"setup": "noted = np.full((2, 400), np.nan)", "after": "noted[epoch, rows] = loss.item()"},

@@ -17,7 +17,7 @@ import torch
 from safetensors.numpy import load_file, save_file
 
 from adpsgd_node.checkpoint.model_file import StoredEntry
-from adpsgd_node.checkpoint.models.model_draft import write_tensors
+from adpsgd_node.checkpoint.models.model_draft import sync_model, write_tensors
 from adpsgd_node.checkpoint.models.stored_model import (
     SET_KEY,
     files_of,
@@ -229,3 +229,21 @@ def test_a_kill_between_any_two_operations_leaves_one_model_or_the_other(
         assert left == {again.name, *(file.name for file in files_of(again))}, operations[crash_at]
     assert seen[0] == 1.0
     assert seen == sorted(seen), "once it is there, the new model stays"
+
+
+@pytest.mark.parametrize("limit", [0, LIMIT])
+def test_only_a_model_that_replaces_none_leaves_its_sync_for_later(path, monkeypatch, limit):
+    synced = set()
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    entries = [StoredEntry(name, "uint8", (LIMIT,), LIMIT) for name in "ab"]
+
+    def write_final():
+        synced.clear()
+        written = write_tensors(path, entries, [memoryview(bytes(2 * LIMIT))], {}, limit, is_synced_later=True)
+        return written, {file.stat().st_ino for file in (path.parent, *files_of(written))}
+
+    written, files = write_final()
+    assert not synced
+    sync_model(written)
+    assert synced == files | {written.stat().st_ino}
+    assert write_final()[1] <= synced
