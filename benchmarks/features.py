@@ -13,6 +13,7 @@ import argparse
 import contextlib
 import json
 import math
+import os
 import signal
 import subprocess
 import sys
@@ -22,6 +23,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 from cluster import BenchmarkNode, start_node, steps_file, time_command
 from figures.parts import features
@@ -126,21 +128,19 @@ def whole_runs(model: Model) -> Rows:
 
         began, nodes = time.monotonic(), [run.start(0), run.start(1)]
         peaks = [PeakMemory(node.daemon, node.log) for node in nodes]
-        run.until(nodes[0], lambda: bool(nodes[0].steps()))
-        yield from first_agreement(run, nodes[0])
         for node in nodes:
             assert node.daemon.wait(LIMIT_S) == 0, node.last_lines()
         yield "command to exit", time.monotonic() - began
         yield "last step to exit", time.monotonic() - max(step for node in nodes for step in node.steps())
         waits = [map(float, Path(f"{node.log}.waits").read_text().split()) for node in nodes]
         first, last = map(max, zip(*waits, strict=True))
-        yield "the script's first two iterations", first
-        yield "its last two, and the last validation", last
+        yield "the script's wait at its first step", first
+        yield "the script's wait at its last step", last
         yield MEMORY, (max(peak.bytes for peak in peaks) - plain.bytes) / (float(model.millions) * 1e6)
 
 
-def first_agreement(run: Run, node: BenchmarkNode) -> Rows:
-    """Time the node's first agreement that succeeds, with its wait for the other node, and the exchanges before it."""
+def first_agreement(model: Model) -> Rows:
+    """Time a node's first agreement that succeeds, with its wait for the other node, and the exchanges before it."""
     seconds = [0.0]
 
     def has_agreed() -> bool:
@@ -148,9 +148,12 @@ def first_agreement(run: Run, node: BenchmarkNode) -> Rows:
         seconds.append(node.metric(AGREEING_S))
         return has
 
-    run.until(node, has_agreed)
-    yield "an exchange", node.metric(EXCHANGING_S) / (node.metric(EXCHANGES) or math.nan)
-    yield "an agreement", seconds[-1] - max(earlier for earlier in seconds if earlier < seconds[-1])
+    with new_run(model, ENDLESS) as run, mock.patch.dict(os.environ, PACED_FREE_S=str(ENDLESS)):
+        node, _ = run.start(0), run.start(1)
+        run.until(node, lambda: bool(node.steps()))
+        run.until(node, has_agreed)
+        yield "an exchange", node.metric(EXCHANGING_S) / (node.metric(EXCHANGES) or math.nan)
+        yield "an agreement", seconds[-1] - max(earlier for earlier in seconds if earlier < seconds[-1])
 
 
 def commands(model: Model) -> Rows:
@@ -176,6 +179,9 @@ def commands(model: Model) -> Rows:
         yield "a restart: command to first step", run.start_timed(1)[1]
 
 
+PARTS = {"run": whole_runs, "agreement": first_agreement, "commands": commands}
+
+
 def measure(model: Model, parts: Sequence[Callable[[Model], Rows]]) -> dict[str, float]:
     rows = {}
     for name, value in (row for part in parts for row in part(model)):
@@ -188,10 +194,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Time a run's start, end and commands, by the model's size.")
     parser.add_argument("--millions", default="25,250", help="of float32 parameters, a comma between two sizes")
     parser.add_argument("--device", default="cpu", help="of the model; sim: the simulated device of the tests")
-    parser.add_argument("--no-commands", action="store_true", help="time only the runs that go to their end")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="time only these")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends the nodes, as Ctrl-C does
     options = parser.parse_args()
-    parts = [whole_runs] if options.no_commands else [whole_runs, commands]
+    parts = [PARTS[name] for name in options.parts]
     result = {"models": {size: measure(Model(size, options.device), parts) for size in options.millions.split(",")}}
     print(features(result), json.dumps(result), sep="\n")
 

@@ -6,7 +6,10 @@ Simulated compute adds 0.1 s to each real backward pass. Only a small net learns
 and each step changes some values in each MiB of them, so the nodes must send them all.
 
 LOG gets the id of the process, and then the time of each step that changes the model. LOG.waits gets the seconds of the
-loop's first and last iterations, in which a node joins and finishes.
+longest iteration near the loop's start, where a node joins, and near its end, where the node finishes.
+
+A short run of a large model cannot afford an agreement. To time one, set `PACED_FREE_S` to the seconds that it may
+take.
 """
 
 import importlib
@@ -20,12 +23,13 @@ from torch.utils.data import DataLoader, TensorDataset
 
 STEP_S, EPOCH_STEPS = 0.1, 100
 TENSOR_ELEMENTS, STRIDE = 2_500_000, 1 << 14
-EDGE_ITERATIONS = 2
 
 log, millions, epochs = sys.argv[1], float(sys.argv[2]), int(sys.argv[3])
 device = sys.argv[4] if len(sys.argv) > 4 else "cpu"
 if device == "sim":
     device = importlib.import_module("support.sim_device").device_for_tests()
+if free_s := os.environ.get("PACED_FREE_S"):
+    vars(importlib.import_module("adpsgd_node.core.agreement.budget"))["FREE_S"] = float(free_s)
 times = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
 os.write(times, f"{os.getpid()}\n".encode())
 
@@ -76,5 +80,6 @@ for _ in range(epochs):
         ends.append(time.monotonic())
     with torch.no_grad():
         print("held-out loss", nn.functional.mse_loss(model(points[:32].to(device)), values[:32].to(device)).item())
+seconds = torch.tensor([*ends, time.monotonic()], dtype=torch.float64).diff()
 with open(f"{log}.waits", "w") as file:
-    print(ends[EDGE_ITERATIONS] - ends[0], time.monotonic() - ends[-1 - EDGE_ITERATIONS], file=file)
+    print(seconds[: EPOCH_STEPS // 2].max().item(), seconds[-EPOCH_STEPS // 2 :].max().item(), file=file)

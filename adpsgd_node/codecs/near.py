@@ -9,6 +9,7 @@ Small tensors, such as biases and scales, are sent as they are, because their va
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from adpsgd_node.errors import WireError
 from adpsgd_node.kernels.kernels import Codes, Vector
 
 MOST_UNITS = 126
-"""8 bits tell a difference of up to 127 units, and the rounding of both values adds one."""
+"""8 bits tell a difference of up to 127 units, and the roundings on both sides add less than two."""
 MULTIPLE_BITS = 22
 """The sum of `_offset` and a value of fewer than 2 to this power units has the value's multiple in its lowest bits."""
 
@@ -45,7 +46,8 @@ class NearCode:
     def __init__(self, elements: int, exact: Sequence[slice] = ()) -> None:
         """exact: the elements that are never rounded."""
         self._elements, self._exact = elements, exact
-        exact_elements = sum(place.stop - place.start for place in exact)
+        self._exact_starts = [0, *itertools.accumulate(place.stop - place.start for place in exact)]
+        exact_elements = self._exact_starts[-1]
         self.values_bytes = _FP32.itemsize * elements
         self.codes_bytes = elements + _FP32.itemsize * exact_elements
         self.may_round = 2 * exact_elements <= elements
@@ -85,8 +87,8 @@ class NearCode:
                 f"a chunk of {self._elements} values has {len(encoded.payload)} bytes, and exponent {encoded.exponent}"
             )
         codes = np.frombuffer(encoded.payload, np.uint8, self._elements)
-        ends = np.cumsum([place.stop - place.start for place in self._exact], dtype=np.intp)
-        exact = np.split(np.frombuffer(encoded.payload[self._elements :], _FP32), ends)[:-1]
+        rest = np.frombuffer(encoded.payload[self._elements :], _FP32)
+        exact = [rest[start:stop] for start, stop in itertools.pairwise(self._exact_starts)]
         with np.errstate(over="ignore", invalid="ignore"):  # the digest shows a reference that is not finite
             shifted = reference + _offset(encoded.exponent)
             multiples = shifted.view(np.int32)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 
 from adpsgd_node.codecs.near import Encoded, NearCode
 from adpsgd_node.core.exchange.encoding import SMALL_ELEMENTS
@@ -16,6 +17,8 @@ SMALL_TENSOR_ELEMENTS = 1 << 15
 """A tensor with fewer elements is never rounded. Nor is a buffer."""
 ROOM = 4.0
 """The codes allow for so many times the largest difference that the node's exchanges have found in a chunk."""
+CODINGS = 3
+"""An agreement takes the root about so many times as long as it takes to encode and decode the model once."""
 FINAL_UNIT = 2.0**-20
 """The unit of the final model, as a part of a chunk's largest value. Models that are too far apart for it send fp32."""
 
@@ -27,6 +30,7 @@ class ChunkCodes:
         """is_exact: send all values in fp32. is_final: the final averaging has brought the models close."""
         layout, distances = averager.model_buffer.layout, averager.distances
         self.is_final = is_final
+        self._model_buffer = averager.model_buffer
         self.codes = [
             NearCode(stop - start, _small_parts(layout, parts))
             for (start, stop), parts in zip(layout.chunks, layout.parts(), strict=True)
@@ -49,6 +53,17 @@ class ChunkCodes:
             for code, reach in zip(self.codes, self._reach, strict=True)
             if reach
         )
+
+    def processor_s(self) -> float:
+        """Estimate the time of the chunks that go as codes, from one of them. On a fast link it exceeds their bytes'."""
+        rounded = [
+            chunk for chunk, code in enumerate(self.codes) if code.may_round and 0 < self._reach[chunk] < math.inf
+        ]
+        if not rounded:
+            return 0.0
+        values, began = self._model_buffer.live_chunk(rounded[0]), time.thread_time()
+        self.codes[rounded[0]].decode(self.encode(rounded[0], values)[0], values)
+        return CODINGS * len(rounded) * (time.thread_time() - began)
 
     def may_round(self, chunk: int) -> bool:
         return math.isfinite(self._reach[chunk])

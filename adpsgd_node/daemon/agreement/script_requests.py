@@ -154,7 +154,8 @@ class ScriptRequests:
     def _estimate(self, model_buffer: ModelBuffer) -> None:
         context, table, members = self._context, model_buffer.header.agreement, self._rounds.members
         elements, copies = model_buffer.layout.elements, most_copies_sent(len(members))
-        model_bytes = self._rounds.codes(is_given=is_of_average(table.round)).expected_bytes
+        codes = self._rounds.codes(is_given=is_of_average(table.round))
+        model_bytes = codes.expected_bytes
         table.refusal = Refusal.NONE
         if len(members) < 2 or not context.may_share_model():
             table.refusal = Refusal.NOT_NOW
@@ -164,7 +165,7 @@ class ScriptRequests:
             table.refusal = Refusal.BYTES
         # The fastest peer shows what this node's own link can do. A peer on a slow link stays out by itself.
         bytes_per_s = max(map(context.engine.bytes_per_s, members), default=0.0)
-        table.link_s = copies * model_bytes / bytes_per_s if bytes_per_s else 0.0
+        table.link_s = max(copies * model_bytes / bytes_per_s if bytes_per_s else 0.0, codes.processor_s())
 
     async def _average(self, model_buffer: ModelBuffer, table: AgreementTable) -> None:
         loop = asyncio.get_running_loop()

@@ -26,6 +26,7 @@ from typing import Any
 import numpy as np
 
 from adpsgd_node.checkpoint.models.kept_file import MAX_CHANGED_BYTES, mark_present
+from adpsgd_node.codecs.checksum import digest_of
 from adpsgd_node.codecs.near import Encoded, largest_of
 from adpsgd_node.core.agreement.message import Place
 from adpsgd_node.daemon.agreement.chunk_codes import ChunkCodes
@@ -190,16 +191,19 @@ class TreeAverage:
         decoded = [(child, code.decode(_encoded(child), own)) for child in of_children]
         counted = [(child, values) for child, values in decoded if values is not None]
         nodes, mean = 1 + sum(child.nodes for child, _ in counted), own
+        moved, radii = 0.0, [_distance(own, published)]
         with _unchecked():
             for child, values in counted:
+                weight, apart = child.nodes / nodes, 0.0
                 if values is not own:
                     shift = values - own
-                    shift *= np.float32(child.nodes / nodes)
+                    apart = max(largest_of(shift), _TINY)
+                    shift *= np.float32(weight)
                     mean = np.add(shift, mean, out=shift)
-            if len(counted) < len(decoded) or not all(math.isfinite(child.radius) for child in of_children):
-                return mean, nodes, math.inf
-            radii = [child.radius + _distance(mean, values) for child, values in counted]
-            return mean, nodes, max([_distance(mean, published), *radii])
+                moved += weight * apart
+                radii.append(child.radius + (1 - 2 * weight) * apart)  # a child's own pull brings the mean nearer to it
+        is_known = len(counted) == len(decoded) and math.isfinite(moved + sum(radii))
+        return mean, nodes, moved + max(radii) if is_known else math.inf
 
     def _has_own(self, chunk: int) -> bool:
         return self._given is None and self._averager.own.lie_in(chunk)
@@ -302,7 +306,8 @@ def _distance(one: Vector, other: Vector) -> float:
     """Return the largest difference between two values. It is 0 only for equal bits, so not for 0 and -0."""
     if _is_same(one, other):
         return 0.0
-    return largest_of(one - other) or (0.0 if np.array_equal(one.view(np.uint32), other.view(np.uint32)) else _TINY)
+    with _unchecked():
+        return largest_of(one - other) or (0.0 if digest_of(one) == digest_of(other) else _TINY)
 
 
 @contextlib.contextmanager

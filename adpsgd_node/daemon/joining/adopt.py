@@ -37,6 +37,7 @@ from adpsgd_node.daemon.joining.peer_offers import PeerOffers
 from adpsgd_node.errors import ModelMissingError, TransportError, WireError
 from adpsgd_node.ids import Address, NodeId
 from adpsgd_node.model_buffer import ModelBuffer
+from adpsgd_node.model_buffer.base import Vector
 from adpsgd_node.resume.saves import Save
 from adpsgd_node.telemetry.log import EventLog, OncePer, RetryLog
 from adpsgd_node.text import join_names
@@ -183,8 +184,8 @@ class _Search:
     def __init__(self, adopter: Adopter, model_buffer: ModelBuffer) -> None:
         self._adopter = adopter
         self._model_buffer = model_buffer
-        self._own_values = model_buffer.live.copy()
-        """A copy of the script's initial parameters, as fetching a model or loading a checkpoint overwrites `live`."""
+        self._own_values: dict[int, Vector] = {}
+        """The script's initial values of each chunk of `live` that a fetch or a checkpoint has overwritten."""
         self._loop = asyncio.get_running_loop()
         self._waits_since = self._loop.time()
         """When the wait for absent nodes began: with the search, or when a live peer last had the model. To copy a
@@ -245,10 +246,10 @@ class _Search:
         match decision:
             case StartRun(from_checkpoint=False):
                 self._adopter.restorer.check_model(self._model_buffer.layout)
-                self._model_buffer.live[:] = self._own_values  # a failed fetch or load may have changed them
+                self._restore_own_values()  # a failed fetch or load may have changed them
                 return Origin()
             case StartRun() if (save := of_script.beyond(checkpoint)) is not None:
-                self._model_buffer.live[:] = self._own_values
+                self._restore_own_values()
                 self._warn_of_others(own, members)
                 if not of_script.has_saved_weights:
                     self._log.warning(
@@ -263,7 +264,9 @@ class _Search:
                     self._warn_of_others(own, members)
                     return Origin(checkpoint=checkpoint)
                 # Ask once more after reading it: that took time, and another node may have begun the run meanwhile.
-                self._model_buffer.live[:] = self._own_values  # for frozen parameters that the checkpoint lacks
+                self._restore_own_values()  # for frozen parameters that the checkpoint lacks
+                for chunk in range(len(self._model_buffer.layout.chunks)):
+                    self._keep_own_values(chunk)
                 self._loaded = checkpoint if await self._adopter.restorer.load(checkpoint, self._model_buffer) else None
                 return None
             case ModelMissing():
@@ -283,6 +286,14 @@ class _Search:
                 self._waits_since = self._loop.time()
         await asyncio.sleep(self._pause_s * self._adopter.rng.uniform(0.5, 1.0))  # random: nodes should not ask at once
         return None
+
+    def _keep_own_values(self, chunk: int) -> None:
+        if chunk not in self._own_values:
+            self._own_values[chunk] = self._model_buffer.live_chunk(chunk).copy()
+
+    def _restore_own_values(self) -> None:
+        for chunk, values in self._own_values.items():
+            self._model_buffer.live_chunk(chunk)[:] = values
 
     async def _ask_through_relays(self, members: Sequence[Member], newest: int) -> tuple[list[Offer], list[NodeId]]:
         """Ask outbound-only members for the model; return their offers, and the silent members still worth waiting for.
@@ -445,7 +456,7 @@ class _Search:
         """Copy the model from the donors; return the donor that sent most of it, or None if the copy failed."""
         self._loaded = None
         try:
-            donor = await self._adopter.fetcher.fetch(donors, self._model_buffer)
+            donor = await self._adopter.fetcher.fetch(donors, self._model_buffer, keep=self._keep_own_values)
         except (TransportError, WireError, TimeoutError) as error:
             self._copies.failed(
                 self._loop.time(),

@@ -103,11 +103,17 @@ class Fetcher:
     """Called with a donor's list of the peers that are away or whose models are out of date (`core.age`)."""
     once: OncePer = field(default_factory=lambda: OncePer(LOG_AGAIN_S))
 
-    async def fetch(self, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None = None) -> NodeId:
+    async def fetch(
+        self,
+        donors: Sequence[Member],
+        model_buffer: ModelBuffer,
+        store: Store | None = None,
+        keep: Callable[[int], None] = lambda _: None,
+    ) -> NodeId:
         """Fill `model_buffer.live` with chunks of the donors' parameters; return the donor that sent most of them.
 
         Donors are tried in the order given, so that order should be random. If `store` is given, each chunk is passed
-        to it instead of being written to `live`.
+        to it instead of being written to `live`. `keep` is called before a chunk of `live` is overwritten.
 
         The result is not a snapshot of any one node. The donors go on training and exchanging, so the chunks come from
         different moments and different nodes. AD-PSGD tolerates this: the stream of a single donor mixes moments as
@@ -119,14 +125,19 @@ class Fetcher:
         Raises `StreamBrokenError`, naming each donor and the reason, if no donor is left, and `SchemaMismatchError` if
         the donors use another chunk size. `model_buffer.live` may then hold some of the donors' chunks.
         """
-        return await _Fetch(self, donors[:MAX_DONORS], model_buffer, store).run()
+
+        def overwrite(chunk: int, values: Vector) -> None:
+            keep(chunk)
+            np.copyto(model_buffer.live_chunk(chunk), values)
+
+        return await _Fetch(self, donors[:MAX_DONORS], model_buffer, store or overwrite, fills_live=store is None).run()
 
 
 class _Fetch:
     """One fetch: a task for each range that is being fetched; all tasks have ended when `run` returns."""
 
     def __init__(
-        self, fetcher: Fetcher, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store | None
+        self, fetcher: Fetcher, donors: Sequence[Member], model_buffer: ModelBuffer, store: Store, *, fills_live: bool
     ) -> None:
         relayed = all(donor.outbound_only for donor in donors)
         silence_s = time_limit_s(model_buffer.layout.chunk_bytes) + (RELAYED_SILENCE_S if relayed else 0.0)
@@ -135,9 +146,9 @@ class _Fetch:
             config = replace(config, stall_s=silence_s, pause_min_s=RELAYED_PAUSE_S)
         self._fetcher = fetcher
         self._model_buffer = model_buffer
-        self._has_own_values = store is None
+        self._has_own_values = fills_live
         """Whether `live` is to be filled, which has the script's own first weights."""
-        self._store = store or (lambda chunk, values: np.copyto(model_buffer.live_chunk(chunk), values))
+        self._store = store
         self._plan = FetchPlan(len(model_buffer.layout.chunks), [donor.id for donor in donors], config, fetcher.rng)
         self._addresses = {donor.id: call_address(donor) for donor in donors}
         self._log = EventLog("fetch")

@@ -77,7 +77,7 @@ class Node:
         await self.cluster.travel()
         return offer
 
-    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer, keep: object) -> NodeId:
         await self.cluster.travel()
         return donors[0].id
 
@@ -177,7 +177,7 @@ class Returning:
                 offers.append(Offer(member.id, member.phase, has_model=True, trained_samples=samples))
         return offers, silent
 
-    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer, keep: object) -> NodeId:
         if donors[0].id in self.broken:
             raise StreamBrokenError("test")
         return donors[0].id
@@ -218,7 +218,7 @@ class LostDonor(Returning):
     def peers(self) -> list[Member]:
         return [] if self._dead_s <= asyncio.get_running_loop().time() < self._back_s else super().peers()
 
-    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer) -> NodeId:
+    async def fetch(self, donors: Sequence[Member], _model_buffer: SharedModelBuffer, keep: object) -> NodeId:
         if asyncio.get_running_loop().time() >= self._back_s:
             return donors[0].id
         await asyncio.sleep(100.0)
@@ -322,3 +322,22 @@ def test_a_cold_start_gives_up_an_outbound_only_node_that_does_not_answer() -> N
     node = Returning(friend=(peer("friend", outbound_only=True, phase=Phase.INITIALIZING), math.inf, 0))
     node.announced = 1000
     assert node.start() == Origin(checkpoint=node.checkpoint)
+
+
+def test_a_node_that_starts_the_run_after_a_broken_copy_has_its_own_first_weights():
+    class Broken(Returning):
+        async def fetch(self, donors, model_buffer, keep):
+            self.model_buffer = model_buffer
+            for value in (7, 8):  # the second donor sends the chunk again
+                keep(0)
+                model_buffer.live_chunk(0)[:] = value
+            self._answers.clear()
+            raise StreamBrokenError("test")
+
+        def check_model(self, _layout):
+            pass
+
+    node = Broken(server=(peer("server"), 0.0, 0))
+    node.checkpoint = None
+    assert node.start() == Origin()
+    assert not node.model_buffer.live.any()
