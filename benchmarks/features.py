@@ -67,7 +67,8 @@ class Run:
 
     def words(self, number: int) -> list[str]:
         seeds = [f"--seeds={self._addresses[0]}"] * number
-        return ["--auto", *seeds, *self._model.command(steps_file(self.folder, number), self._epochs)]
+        command = self._model.command(steps_file(self.folder, number), self._epochs)
+        return ["--auto", "--allow-different=all", *seeds, *command]
 
     def start(self, number: int) -> BenchmarkNode:
         steps_file(self.folder, number).unlink(missing_ok=True)

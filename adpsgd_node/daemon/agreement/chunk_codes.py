@@ -55,7 +55,7 @@ class ChunkCodes:
         )
 
     def processor_s(self) -> float:
-        """Estimate the time of the chunks that go as codes, from one of them. On a fast link it exceeds their bytes'."""
+        """Estimate the processor's time for all codes, by timing one chunk."""
         rounded = [
             chunk for chunk, code in enumerate(self.codes) if code.may_round and 0 < self._reach[chunk] < math.inf
         ]
