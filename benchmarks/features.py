@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import importlib
 import json
 import math
 import os
@@ -198,6 +199,8 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, help="time only these")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # ends the nodes, as Ctrl-C does
     options = parser.parse_args()
+    if options.device == "sim":  # compiles it, or finds a GPU
+        options.device = importlib.import_module("support.sim_device").device_for_tests()
     parts = [PARTS[name] for name in options.parts]
     result = {"models": {size: measure(Model(size, options.device), parts) for size in options.millions.split(",")}}
     print(features(result), json.dumps(result), sep="\n")

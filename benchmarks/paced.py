@@ -27,7 +27,7 @@ TENSOR_ELEMENTS, STRIDE = 2_500_000, 1 << 14
 log, millions, epochs = sys.argv[1], float(sys.argv[2]), int(sys.argv[3])
 device = sys.argv[4] if len(sys.argv) > 4 else "cpu"
 if device == "sim":
-    device = importlib.import_module("support.sim_device").device_for_tests()
+    importlib.import_module("support.sim_device").register()
 if free_s := os.environ.get("PACED_FREE_S"):
     vars(importlib.import_module("adpsgd_node.core.agreement.budget"))["FREE_S"] = float(free_s)
 times = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
