@@ -185,8 +185,9 @@ class TreeAverage:
         if 1 + sum(child.nodes for child in of_children) > self.place.nodes:
             raise WireError(f"chunk {chunk} is the mean of more nodes than this agreement has")
         code, published, own = self._codes.codes[chunk], self._published(chunk), self._own(chunk)
-        if self._codes.is_final and self._given is None and not (_is_same(own, published) or self._has_own(chunk)):
-            self._averager.replace_published(chunk, own.copy())  # the script has loaded the view
+        if self._codes.is_final and self._codes.may_round(chunk) and not _is_same(own, published):
+            # The script has loaded the view. Older published values would only make the unit coarser.
+            self._averager.replace_published(chunk, own.copy())
             own = published
         decoded = [(child, code.decode(_encoded(child), own)) for child in of_children]
         counted = [(child, values) for child, values in decoded if values is not None]

@@ -214,7 +214,7 @@ class Checkpointing:
         return (await self._save(reason, timeout_s, trainer_timeout_s, absent, firm=True)).path
 
     async def ask_final_state(self) -> None:
-        """Let a script that has made its last step write its state, which then waits for `keep_finished`."""
+        """Ask a script that has made its last step for its state, which then waits for `keep_finished`."""
         timeout_s = self._finish_timeout_s()
         with contextlib.suppress(OSError, CheckpointError):  # also a timeout; `keep_finished` logs what is missing
             async with asyncio.timeout(timeout_s) as limit, self._busy:
