@@ -165,7 +165,7 @@ def test_garbage_is_refused_or_means_what_the_generated_parser_reads(message: by
         pb.FetchFrame(header=pb.FetchHeader(retry_after_ms=limits.MAX_RETRY_AFTER_MS + 1)),
         pb.FetchFrame(header=pb.FetchHeader(chunk_count=limits.MAX_CHUNK_COUNT + 1)),
         pb.FetchFrame(chunk=pb.FetchChunk(index=limits.MAX_CHUNK_COUNT, crc32=1, data=b"abcd")),
-        pb.FetchFrame(chunk=pb.FetchChunk(index=0, crc32=1, data=bytes(limits.MAX_CHUNK_BYTES + 4))),
+        pb.FetchFrame(chunk=pb.FetchChunk(index=0, crc32=1, data=bytes(limits.MAX_FETCH_CHUNK_BYTES + 4))),
     ],
     ids=["range", "first chunk", "retry_after_ms", "chunk count", "chunk index", "chunk length"],
 )
